@@ -61,7 +61,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     assert!(redlock.lock("report:daily").try_acquire().await?.is_none());
     print!("{}", prometheus.render());
     report.release().await;
-    redlock.settled().await;
+    redlock.flush().await;
     Ok(())
 }
 

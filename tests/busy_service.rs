@@ -197,8 +197,8 @@ async fn run(
         () = short_locks => {}
         () = events => {}
     }
-    service.settled().await;
-    other.settled().await;
+    service.flush().await;
+    other.flush().await;
     let left: Vec<_> = other.list("").unwrap().try_collect().await.unwrap();
     let mut locks = left.iter().filter(|lock| lock.token().is_some());
     let lock = locks.find(|lock| !lock.resource().is_mark());

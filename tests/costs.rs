@@ -25,7 +25,7 @@ fn a_held_lock_needs_less_than_2_kb_and_its_release_frees_them() {
     let released = allocation_counter::measure(|| {
         tokio.block_on(async {
             drop(guards);
-            redlock.settled().await;
+            redlock.flush().await;
         });
     });
     // All allocations are freed, except those that happen only once.
@@ -87,7 +87,7 @@ async fn abandon_locks(redlock: &Redlock, numbers: Range<u32>) {
         drop(lock.clone().fenced().await.unwrap().into_lease());
         lock.timeout(10 * MS).await.unwrap_err();
     }
-    redlock.settled().await;
+    redlock.flush().await;
 }
 
 /// A runtime with virtual time. It runs on this thread, because allocations are counted per thread.

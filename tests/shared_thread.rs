@@ -49,7 +49,7 @@ fn four_hundred_clients_of_a_node_keep_their_locks_with_one_thread_and_one_more_
         }
 
         drop(guards);
-        wait_until("the second connections close", || connections() == [1, 1]).await;
+        wait_until("the backup connections close", || connections() == [1, 1]).await;
     });
     assert_eq!(count(&warnings, "a renewal was late"), 1, "{warnings:?}");
 }

@@ -51,7 +51,7 @@ fn blocking_calls_in_a_destructor_of_an_ending_thread_work_or_return_an_error() 
         both.iter().any(|results| results.iter().all(Result::is_ok)),
         "{both:?}"
     );
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.map(|node| node.keys().len()), [0; 3]);
 }
 

@@ -30,7 +30,7 @@ pub(crate) trait LockClient: Send + Sync {
     }
 
     /// Waits until all background work has ended, if the client reports that.
-    async fn settled(&self) {}
+    async fn flush(&self) {}
 }
 
 /// A lock that is held.

@@ -71,7 +71,7 @@ impl Contest {
         sleep(self.from.since(Instant::now())).await;
         let tasks = (0..self.tasks).map(|_| self.run_task(client.as_ref()));
         let attempts = try_join_all(tasks).await?;
-        client.settled().await;
+        client.flush().await;
         Ok(attempts.concat())
     }
 

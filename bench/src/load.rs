@@ -62,7 +62,7 @@ impl Load {
             sum.stuck += result.stuck;
         }
         // While a server hangs, background work may not end.
-        let _ = timeout(TIMEOUT, client.settled()).await;
+        let _ = timeout(TIMEOUT, client.flush()).await;
         sum.cpu = cpu_time().saturating_sub(before);
         Ok(sum)
     }

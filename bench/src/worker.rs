@@ -174,7 +174,7 @@ async fn warm_up(client: &dyn LockClient) -> Result<(), Failure> {
             return Err("a release was not confirmed".into());
         }
     }
-    client.settled().await;
+    client.flush().await;
     Ok(())
 }
 

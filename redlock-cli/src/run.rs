@@ -104,7 +104,7 @@ impl RunCommand<'_> {
     ) -> Result<Outcome, Outcome> {
         let args = self.args;
         let job = redlock
-            .once_per(&args.name, period)
+            .once_per_tick(&args.name, period)
             .configure_lock(|mut lock| {
                 if let Some(wait) = args.wait {
                     lock = lock.timeout(wait);

@@ -107,7 +107,7 @@ pub trait Connector<C>: Send + Sync + 'static {
     /// Returns a connector that shares no connection with this one. Implement this only if the
     /// connector itself keeps connections, for example to find its server. With `None`, the
     /// thread that sends late renewals uses this connector.
-    fn duplicate(&self) -> Option<SharedConnector<C>> {
+    fn backup(&self) -> Option<SharedConnector<C>> {
         None
     }
 

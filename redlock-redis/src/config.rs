@@ -24,7 +24,7 @@ pub(crate) struct Config<C> {
     /// Whether a key without an expiry can be a lock.
     pub(crate) has_lasting_locks: bool,
     /// Whether this node only sends late renewals. It then closes its connections when it is idle.
-    pub(crate) is_duplicate: bool,
+    pub(crate) is_backup: bool,
 }
 
 /// What a node requires of its server.
@@ -54,7 +54,7 @@ impl<C: 'static> Config<C> {
             epoch_key: "redlocks:epoch".to_owned(),
             durability: None,
             has_lasting_locks: false,
-            is_duplicate: false,
+            is_backup: false,
         }
     }
 

@@ -75,8 +75,8 @@ impl<C: 'static> Connector<C> for ChangingLogin<C> {
         self.connector.is_borrowed()
     }
 
-    fn duplicate(&self) -> Option<SharedConnector<C>> {
-        Some(Arc::new(Self::new(self.connector.duplicate()?)))
+    fn backup(&self) -> Option<SharedConnector<C>> {
+        Some(Arc::new(Self::new(self.connector.backup()?)))
     }
 
     fn is_cluster(&self) -> bool {

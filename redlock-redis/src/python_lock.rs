@@ -158,8 +158,8 @@ impl<C: Connection> LockNode for PythonLockNode<C> {
         self.node.connect()
     }
 
-    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
-        let node = self.node.on_second_connection()?;
+    fn backup(&self) -> Option<Arc<dyn LockNode>> {
+        let node = self.node.on_backup_connection()?;
         Some(Arc::new(Self { node, ..*self }))
     }
 

@@ -184,7 +184,7 @@ impl<N: LockNode> LockNode for FaultyNode<N> {
     }
 
     /// Renewals stay on the runtime of the test, where the faults apply.
-    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+    fn backup(&self) -> Option<Arc<dyn LockNode>> {
         None
     }
 

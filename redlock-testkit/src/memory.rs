@@ -279,7 +279,7 @@ impl LockNode for MemoryNode {
     }
 
     /// Renewals stay on the runtime of the test, whose time may be paused.
-    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+    fn backup(&self) -> Option<Arc<dyn LockNode>> {
         None
     }
 

@@ -89,7 +89,7 @@ impl LockNode for MockLockNode {
         None
     }
 
-    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+    fn backup(&self) -> Option<Arc<dyn LockNode>> {
         None
     }
 

@@ -145,14 +145,14 @@ impl Redlock {
     }
 
     /// Waits until all pending releases have ended, at most for `limit`. Returns `false` if the
-    /// limit has passed: [`Redlock::settled`](crate::Redlock::settled).
+    /// limit has passed: [`Redlock::flush`](crate::Redlock::flush).
     ///
     /// # Errors
     ///
     /// A [refusal to wait](super#refusals-to-wait).
-    pub fn settled(&self, limit: Duration) -> Result<bool, Error> {
+    pub fn flush(&self, limit: Duration) -> Result<bool, Error> {
         self.bridge
-            .wait(async { timeout(limit, self.bridge.redlock.settled()).await.is_ok() })
+            .wait(async { timeout(limit, self.bridge.redlock.flush()).await.is_ok() })
     }
 }
 

@@ -19,7 +19,7 @@ async fn abandon_locks(redlock: &Redlock, numbers: Range<u32>) {
         drop(lock.clone().fenced().await.unwrap().into_lease());
         lock.timeout(10 * MS).await.unwrap_err();
     }
-    redlock.settled().await;
+    redlock.flush().await;
 }
 
 /// The clock stands still, so it cannot make the later token larger.

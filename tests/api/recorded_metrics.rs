@@ -61,7 +61,7 @@ async fn scenario(observer: Arc<dyn Observer>) {
     lock.try_acquire().await.unwrap_err();
     nodes[0].restart();
     nodes[1].restart();
-    redlock.settled().await;
+    redlock.flush().await;
     let election = redlock.leader("job:42");
     election
         .run_with_shutdown(sleep(MS), async |term| term.shutdown().await)
@@ -70,7 +70,7 @@ async fn scenario(observer: Arc<dyn Observer>) {
     let job = redlock.once("job:42", 1, 1_000 * MS);
     job.run(async |_| ()).await.unwrap();
     job.run(async |_| ()).await.unwrap();
-    redlock.settled().await;
+    redlock.flush().await;
 }
 
 /// Everything that was recorded for one metric.

@@ -62,7 +62,7 @@ impl Nodes {
     /// Waits for the clean-up, and checks that it removed all keys before they could expire.
     pub(crate) async fn assert_clean(&self, redlock: &Redlock) {
         let before = TokioRuntime::new().now();
-        redlock.settled().await;
+        redlock.flush().await;
         let took = TokioRuntime::new().now().since(before);
         assert!(
             took < 900 * MS,

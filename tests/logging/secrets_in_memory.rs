@@ -222,7 +222,7 @@ async fn errors_of_fencing_and_settings_show_no_token() {
     assert!(matches!(invalid, Err(Error::Config(_))));
     setup.transcript.result(&invalid);
     guard.release().await;
-    redlock.settled().await;
+    redlock.flush().await;
 
     for node in &setup.nodes {
         node.inner().forget_counter(&Resource::new("r").unwrap());

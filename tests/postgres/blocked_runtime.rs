@@ -142,7 +142,7 @@ async fn locks_stay_held_if_a_majority_of_the_nodes_opens_its_own_connections() 
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_server_that_refuses_the_second_connection_does_not_cost_the_lock() {
+async fn a_server_that_refuses_the_backup_connection_does_not_cost_the_lock() {
     let server = Server::start().unwrap();
     let guard = redlocks::open(server.url())
         .unwrap()
@@ -164,7 +164,7 @@ async fn a_key_that_the_thread_restores_does_not_outlive_the_release() {
     let proxy = Proxy::start(&servers[2]).unwrap();
     let redlock = redlocks::open([servers[0].url(), servers[1].url(), proxy.url()]).unwrap();
     let guard = redlock.lock("restored").await.unwrap();
-    redlock.settled().await;
+    redlock.flush().await;
     servers[2].cmd::<()>(&["DEL", "restored"]).unwrap();
     // The release gets a new connection, which overtakes that of the thread.
     proxy.cut();
@@ -181,7 +181,7 @@ async fn a_key_that_the_thread_restores_does_not_outlive_the_release() {
         servers[2].calls("set").unwrap() > sets
     })
     .await;
-    redlock.settled().await;
+    redlock.flush().await;
     assert_eq!(servers[2].keys().unwrap(), [""; 0]);
 }
 

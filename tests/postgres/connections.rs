@@ -212,7 +212,7 @@ async fn errors_and_events_show_no_password_and_no_token() {
         let builder = builder().node(open(url)).observer(transcript.clone());
         let redlock = builder.build().unwrap();
         transcript.result(&redlock.lock(name).try_acquire().await);
-        redlock.settled().await;
+        redlock.flush().await;
     };
     let role = "CREATE ROLE app SUPERUSER LOGIN PASSWORD 'right-secret'";
     server.sql(role).unwrap();

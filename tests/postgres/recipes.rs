@@ -188,7 +188,7 @@ fn blocking_code_uses_locks() {
     assert!(there.try_lock("r").unwrap().is_none());
     drop(guard);
     drop(there.lock("r").unwrap());
-    assert!(there.settled(LONG).unwrap());
+    assert!(there.flush(LONG).unwrap());
 }
 
 #[test]

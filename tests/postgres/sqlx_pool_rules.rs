@@ -147,7 +147,7 @@ async fn a_job_is_marked_after_its_pool_was_closed() {
         proxy.set(Direction::Replies, Flow::Delay(150 * MS));
     };
     assert_eq!(locks.once("job", 1, HOUR).run(job).await.unwrap(), Some(()));
-    locks.settled().await;
+    locks.flush().await;
     let other = redlock(&server.url());
     assert!(other.once("job", 1, HOUR).is_done().await.unwrap());
     assert!(!other.is_locked("job").await.unwrap());

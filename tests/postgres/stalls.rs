@@ -68,8 +68,12 @@ async fn jobs_and_calls_with_a_timeout_wait_through_a_restart() {
     for store in Store::both().unwrap() {
         let hosts = hosts(&store).await;
         store.kill();
-        let run =
-            async |host: &Redlock| host.once_per("job", HOUR).run(async |_| ()).await.unwrap();
+        let run = async |host: &Redlock| {
+            host.once_per_tick("job", HOUR)
+                .run(async |_| ())
+                .await
+                .unwrap()
+        };
         let lock = hosts[0].lock("r").timeout(LONG).into_future();
         let (runs, guard, ()) = join!(join_all(hosts.iter().map(run)), lock, async {
             sleep(10_000 * MS).await;
@@ -141,7 +145,7 @@ async fn a_start_behind_a_job_that_overruns_times_out_and_names_the_holder() {
         let [first, second, _] = hosts(&store).await;
         let _overrun = first.lock("job").ttl(LONG).owner("web-3").await.unwrap();
         let job = second
-            .once_per("job", 1_000 * MS)
+            .once_per_tick("job", 1_000 * MS)
             .configure_lock(|lock| lock.ttl(4_000 * MS));
         let start = tokio::time::timeout(LONG, job.run(async |_| ()));
         let error = start.await.unwrap().unwrap_err();

@@ -152,7 +152,7 @@ async fn a_running_fleet_moves_from_redis_to_postgres() {
                 instance.running.set(Some(version));
                 instance.holds.set(instance.holds.get() + 1);
             }
-            redlock.settled().await;
+            redlock.flush().await;
         }
     };
     let everyone_holds_again = async || {

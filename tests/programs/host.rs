@@ -67,7 +67,7 @@ async fn hold_permits(redlock: &Redlock, average: Duration) -> Result<(), Box<dy
         }
     };
     join_all((0..8).map(task)).await;
-    redlock.settled().await;
+    redlock.flush().await;
     Ok(())
 }
 

@@ -16,7 +16,7 @@ fn a_daily_job_runs_once_a_day_at_any_hour_and_with_daylight_saving_time() {
     for hour in 0..24 {
         for (later, expected) in same_run.into_iter().chain(next_run) {
             let fleet = Fleet::new(1, MS);
-            let job = fleet.process().once_per("report", 24 * HOUR);
+            let job = fleet.process().once_per_tick("report", 24 * HOUR);
             let run = || fleet.sim.block_on(job.run(async |_| ())).unwrap();
             fleet.sim.advance(hour * HOUR);
             assert_eq!(run(), Some(()));
@@ -29,7 +29,7 @@ fn a_daily_job_runs_once_a_day_at_any_hour_and_with_daylight_saving_time() {
 #[test]
 fn a_host_that_waits_for_periods_still_finds_the_mark_of_a_later_start() {
     let fleet = Fleet::new(1, MS);
-    let job = || fleet.process().once_per("report", 10 * SECOND);
+    let job = || fleet.process().once_per_tick("report", 10 * SECOND);
     let (early, late) = (job().configure_lock(|lock| lock.timeout(HOUR)), job());
     // The two starts are in different slots.
     fleet.sim.advance(4 * SECOND);
@@ -69,7 +69,7 @@ fn a_timeout_ends_the_reading_of_the_mark() {
     fleet.nodes()[0].hang();
     let job = fleet
         .process()
-        .once_per("report", HOUR)
+        .once_per_tick("report", HOUR)
         .configure_lock(|lock| lock.timeout(200 * MS));
     let check = |result| assert!(matches!(result, Err(Error::TimedOut { .. })));
     assert_eq!(fleet.time(job.run(async |_| ()).map(check)), 200 * MS);

@@ -71,7 +71,7 @@ pub(crate) fn run(recorder: &Recorder, persistence: Persistence) {
         }
     }
     sim.block_on(join_all(tasks));
-    sim.block_on(join_all(redlocks.iter().map(Redlock::settled)));
+    sim.block_on(join_all(redlocks.iter().map(Redlock::flush)));
     let left: usize = cluster.nodes().iter().map(|node| node.keys().len()).sum();
     // A node without its data can answer a release with "not held" before a delayed acquire sets
     // the key.

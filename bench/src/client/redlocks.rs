@@ -58,8 +58,8 @@ impl LockClient for Redlock {
         Ok(Box::new(self.lock(resource).timeout(TIMEOUT).await?))
     }
 
-    async fn settled(&self) {
-        Self::settled(self).await;
+    async fn flush(&self) {
+        Self::flush(self).await;
     }
 }
 

@@ -111,13 +111,13 @@ async fn share_jobs(
         let period = 100 * LONG;
         [
             host.once(name("o"), "monday", period),
-            host.once_per(name("d"), period),
+            host.once_per_tick(name("d"), period),
         ]
     };
     for job in jobs(app, short) {
         job.run(async |_| ()).await.unwrap().unwrap();
     }
-    let [once, once_per] = jobs(plain, full);
+    let [once, once_per_tick] = jobs(plain, full);
 
     let election = app.leader(short("c"));
     let (elected, mut terms) = tokio::sync::mpsc::unbounded_channel();
@@ -135,7 +135,7 @@ async fn share_jobs(
     };
     [
         ("once", once.is_done().await.unwrap()),
-        ("once_per", once_per.is_done().await.unwrap()),
+        ("once_per_tick", once_per_tick.is_done().await.unwrap()),
         ("leader", leader.is_some()),
     ]
 }
@@ -234,7 +234,7 @@ async fn hold_each_recipe(host: &Redlock, stem: &str) {
     let _reader = host.rw_lock(name("reader")).read().await.unwrap();
     // This tick ends like the name of a gate.
     let once = host.once(name("tick"), "{a}gate", 100 * LONG);
-    for job in [once, host.once_per(name("period"), 100 * LONG)] {
+    for job in [once, host.once_per_tick(name("period"), 100 * LONG)] {
         job.run(async |_| ()).await.unwrap().unwrap();
     }
     let cache_server = Server::start().unwrap();

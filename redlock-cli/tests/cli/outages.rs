@@ -39,7 +39,9 @@ async fn a_command_runs_once_if_the_server_stalls_as_it_ends() {
             store.cont();
             assert_eq!([first, second].map(finish).concat(), "");
 
-            let library = redlocks::open(store.url()).unwrap().once_per(&name, DAY);
+            let library = redlocks::open(store.url())
+                .unwrap()
+                .once_per_tick(&name, DAY);
             assert_eq!(library.run(async |_| ()).await.unwrap(), None);
         }
     }

@@ -189,10 +189,10 @@ impl Redlock {
     /// # Cancel safety
     ///
     /// Dropping the future changes nothing.
-    pub async fn settled(&self) {
-        self.client.nodes.background.settled().await;
+    pub async fn flush(&self) {
+        self.client.nodes.background.flush().await;
         if let Some(backup) = &self.client.locks.backup {
-            backup.nodes.background.settled().await;
+            backup.nodes.background.flush().await;
         }
     }
 }

@@ -159,8 +159,8 @@ impl Background {
 
     /// Waits until all jobs that exist now have ended. Later ones are not waited for: a `Redlock`
     /// that is in use always has some.
-    pub(crate) async fn settled(&self) {
-        self.settled_from(0).await;
+    pub(crate) async fn flush(&self) {
+        self.flush_from(0).await;
     }
 
     /// Drops a value in a job, and waits for the clean-ups that this starts. So a caller that waits
@@ -168,10 +168,10 @@ impl Background {
     pub(super) async fn dispose_of(&self, value: impl Sized) {
         let first = locked(&self.jobs.state).next_number;
         drop(value);
-        self.settled_from(first).await;
+        self.flush_from(first).await;
     }
 
-    async fn settled_from(&self, first: u64) {
+    async fn flush_from(&self, first: u64) {
         let unfinished: Vec<_> = {
             let mut state = locked(&self.jobs.state);
             state

@@ -62,19 +62,19 @@ impl Nodes {
         }
     }
 
-    /// The [duplicates](LockNode::duplicate) of these nodes on another runtime, and which nodes have
+    /// The [backups](LockNode::backup) of these nodes on another runtime, and which nodes have
     /// one. The others must get no request.
-    pub(crate) fn duplicate(
+    pub(crate) fn backup(
         &self,
         runtime: Arc<dyn Runtime>,
         background: Background,
     ) -> (Self, NodeSet) {
         let mut nodes = self.nodes.clone();
-        let mut duplicated = NodeSet::EMPTY;
+        let mut backupd = NodeSet::EMPTY;
         for (index, node) in nodes.iter_mut().enumerate() {
-            if let Some(duplicate) = node.duplicate() {
-                *node = duplicate;
-                duplicated.insert(index);
+            if let Some(backup) = node.backup() {
+                *node = backup;
+                backupd.insert(index);
             }
         }
         let random = Arc::clone(&self.random);
@@ -91,7 +91,7 @@ impl Nodes {
                 observers,
             )
         };
-        (nodes, duplicated)
+        (nodes, backupd)
     }
 
     pub(crate) fn count(&self) -> usize {

@@ -16,7 +16,7 @@ pub(crate) struct HeldLocks {
     pub(crate) fences: FenceCache,
 }
 
-/// The thread and the nodes of the [backup route](Route::Backup).
+/// The thread and the nodes of the [backup connection](Route::Backup).
 pub(crate) struct Backup {
     pub(crate) nodes: Arc<Nodes>,
     /// The nodes that work without the program's runtime.
@@ -39,7 +39,7 @@ impl Backup {
     pub(crate) fn new(nodes: &Nodes, thread: Arc<dyn Runtime>) -> Option<Self> {
         // The thread outlives its jobs, so no node needs a release after its end.
         let (renewals, background) = RenewalQueue::with_task(Route::Backup, &thread, &[]);
-        let (nodes, reachable) = nodes.duplicate(thread, background);
+        let (nodes, reachable) = nodes.backup(thread, background);
         (reachable.len() >= nodes.quorum.majority()).then(|| Self {
             nodes: Arc::new(nodes),
             reachable,

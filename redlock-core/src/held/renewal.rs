@@ -50,7 +50,7 @@ pub(crate) enum Route {
 pub(crate) struct RenewalQueue {
     route: Route,
     state: Mutex<State>,
-    /// Whether the backup route has had to renew a lock of this queue.
+    /// Whether the backup connection has had to renew a lock of this queue.
     was_late: AtomicBool,
 }
 
@@ -187,7 +187,7 @@ impl RenewalQueue {
         }
     }
 
-    /// The backup route must not log this itself: the step that blocks the runtime may have locked
+    /// The backup connection must not log this itself: the step that blocks the runtime may have locked
     /// the log's output.
     pub(super) fn warn_if_late(&self) {
         static HAS_WARNED: AtomicBool = AtomicBool::new(false);

@@ -59,10 +59,10 @@ impl LockNode for PrefixedNode {
         self.node.connect()
     }
 
-    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+    fn backup(&self) -> Option<Arc<dyn LockNode>> {
         Some(Arc::new(Self {
             prefix: Arc::clone(&self.prefix),
-            node: self.node.duplicate()?,
+            node: self.node.backup()?,
         }))
     }
 

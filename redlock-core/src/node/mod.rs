@@ -184,13 +184,13 @@ pub trait LockNode: Any + fmt::Debug + Send + Sync {
     }
 
     /// Returns a node for the same store that shares no connection or task with this one. It must
-    /// not connect before its first request. Each `Redlock` calls this, so all duplicates of a node
+    /// not connect before its first request. Each `Redlock` calls this, so all backups of a node
     /// and of its clones should share one connection, and close it when it is idle.
     ///
     /// While the program's runtime is blocked, a thread renews locks through that node, on a tokio
     /// runtime of its own. All clients share that thread, so the node must never block it. Without
-    /// a duplicate, a long synchronous step can cost a lock.
-    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+    /// a backup, a long synchronous step can cost a lock.
+    fn backup(&self) -> Option<Arc<dyn LockNode>> {
         None
     }
 

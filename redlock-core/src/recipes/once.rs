@@ -50,17 +50,17 @@ impl Redlock {
     /// use std::time::Duration;
     ///
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
-    /// let report = redlock.once_per("hourly-report", Duration::from_secs(3600));
+    /// let report = redlock.once_per_tick("hourly-report", Duration::from_secs(3600));
     /// report.run(async |_lease| println!("sending the report")).await?;
     /// # Ok(())
     /// # }
     /// ```
-    pub fn once_per(&self, name: impl AsRef<str>, period: Duration) -> Once {
+    pub fn once_per_tick(&self, name: impl AsRef<str>, period: Duration) -> Once {
         Once::new(self.lock(name.as_ref()), Schedule::Period(period))
     }
 }
 
-/// A job that runs once, although several hosts start it. Created by [`Redlock::once_per`] or
+/// A job that runs once, although several hosts start it. Created by [`Redlock::once_per_tick`] or
 /// [`Redlock::once`].
 ///
 /// The host that acquires the job's lock runs the job, and then marks it as done. The other hosts
@@ -72,7 +72,7 @@ impl Redlock {
 ///
 /// * Its TTL is a minute, so that the job survives a restart of the server. If the window is
 ///   shorter, the TTL is the window, but at least 10 s. It never exceeds [`Lock::max_hold`].
-/// * The timeout of `once_per` is its period plus the TTL and the grace. It also applies in an
+/// * The timeout of `once_per_tick` is its period plus the TTL and the grace. It also applies in an
 ///   outage.
 /// * `once` has no timeout, and waits through an outage for as long as the window.
 ///

@@ -64,7 +64,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         drop(task);
     }
 
-    /// The date and time. It identifies the runs of [`once_per`](crate::Redlock::once_per), and is
+    /// The date and time. It identifies the runs of [`once_per_tick`](crate::Redlock::once_per_tick), and is
     /// a part of a lock's [`Holder`](crate::Holder). The validity of a lock never depends on it.
     #[expect(clippy::disallowed_methods, reason = "this is the port")]
     fn wall_clock(&self) -> SystemTime {

@@ -43,7 +43,7 @@ impl<C: Connection> Sentinel<C> {
     }
 
     /// The same sentinel, with new connections.
-    pub(super) fn duplicate(&self) -> Self {
+    pub(super) fn backup(&self) -> Self {
         Self::new(Arc::clone(&self.connector), &self.master_name)
     }
 

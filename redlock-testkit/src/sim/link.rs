@@ -108,7 +108,7 @@ impl LockNode for SimLink {
         None
     }
 
-    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+    fn backup(&self) -> Option<Arc<dyn LockNode>> {
         None
     }
 

@@ -63,7 +63,7 @@ fn a_reset_ends_the_lock() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let mut guard = redlock.options("r").ttl(LONG).lock().unwrap();
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     let reset = redlock.reset("r").unwrap();
     assert_eq!((reset.removed(), reset.is_complete()), (3, true));
     assert_eq!(
@@ -117,7 +117,7 @@ fn thirty_orders(redlock: &Redlock) -> Vec<Guard> {
         guards.push(lock.lock().unwrap());
     }
     guards.push(redlock.options("other").ttl(LONG).lock().unwrap());
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     guards
 }
 
@@ -131,7 +131,7 @@ fn list_returns_all_locks_with_the_prefix() {
     assert_eq!(collect(redlock.list("").unwrap()).len(), 93);
     assert!(collect(redlock.list("nothing").unwrap()).is_empty());
     drop(guards);
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert!(collect(redlock.list("").unwrap()).is_empty());
 }
 

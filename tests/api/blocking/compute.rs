@@ -45,7 +45,7 @@ fn a_computed_value_is_cached() {
     });
     let first = first.unwrap();
     assert_eq!(first, "computed");
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     let count_calls = || nodes.iter().map(|node| node.calls().total()).sum::<u64>();
     let calls = count_calls();
     let next = redlock
@@ -67,7 +67,7 @@ fn after_a_failure_the_next_caller_computes() {
         matches!(failed, Err(ComputeError::Compute("out of paper"))),
         "{failed:?}"
     );
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!((count_keys(&nodes), cache.writes()), (0, 0));
     let next = redlock
         .get_or_compute(&cache, "k", LONG)
@@ -98,7 +98,7 @@ fn only_one_of_several_threads_computes() {
     });
     assert!(all.iter().all(|result| result == "number 0"), "{all:?}");
     assert_eq!(computed.load(SeqCst), 1);
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(count_keys(&nodes), 0);
 }
 
@@ -160,7 +160,7 @@ fn a_panic_in_the_computation_releases_the_lock() {
         request.run(|| -> Result<String, ()> { panic!("the computation fails") })
     });
     catch_unwind(run).unwrap_err();
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!((count_keys(&nodes), cache.writes()), (0, 0));
 }
 
@@ -177,7 +177,7 @@ fn nothing_is_computed_if_the_lock_or_the_cache_fails() {
         matches!(error, ComputeError::Lock(Error::TimedOut { .. })),
         "{error:?}"
     );
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
 
     cache.fault_reads(CacheFault::Fail);
     let error = request().run(compute).unwrap_err();

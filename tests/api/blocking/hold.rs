@@ -48,7 +48,7 @@ fn renewal_keeps_the_lock_beyond_its_ttl() {
     assert!(guard.lease().until() > first_end);
     assert_eq!(nodes.count_keys("r"), 3);
     assert!(guard.release().unwrap().is_released());
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("r"), 0);
 }
 
@@ -107,7 +107,7 @@ fn a_lock_without_renewal_expires() {
     // Another client acquires the lock, perhaps before the old key has expired on the last node.
     // Dropping the old guard must not remove any new key.
     let next = redlock.options("r").ttl(LONG).timeout(LONG).lock().unwrap();
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     let token = next.lease().token().clone();
     let votes = || {
         nodes
@@ -116,7 +116,7 @@ fn a_lock_without_renewal_expires() {
     };
     let before = votes().count();
     drop(guard);
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(votes().count(), before);
     assert!(next.release().unwrap().is_released());
 }

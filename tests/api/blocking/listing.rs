@@ -39,7 +39,7 @@ fn setup() -> Setup {
             .unwrap()
             .into_lease();
     }
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     Setup {
         nodes,
         redlock,

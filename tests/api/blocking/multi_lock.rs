@@ -26,7 +26,7 @@ fn resources_are_locked_and_released_together() {
     for other in [redlock.options("b"), redlock.options_all(["b", "c"])] {
         assert!(other.try_lock().unwrap().is_none());
     }
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("c"), 0);
     guard.extend(2 * LONG).unwrap();
     assert!(

@@ -21,7 +21,7 @@ fn the_last_guard_releases_the_lock() {
     assert!(outer.remaining() > LONG);
     assert!(outer.release().unwrap().is_none());
     drop(innermost);
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!((inner.depth(), nodes.count_keys("r")), (1, 3));
     inner.check().unwrap();
     assert!(inner.release().unwrap().unwrap().is_released());
@@ -30,7 +30,7 @@ fn the_last_guard_releases_the_lock() {
     let outer = owner.lock().unwrap();
     let inner = owner.lock().unwrap();
     drop((outer, inner));
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("r"), 0);
 }
 

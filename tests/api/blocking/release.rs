@@ -12,7 +12,7 @@ fn dropping_the_guard_releases_the_lock() {
     let redlock = nodes.redlock();
     let lock = redlock.options("r").ttl(LONG);
     drop(lock.lock().unwrap());
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("r"), 0);
     assert!(lock.try_lock().unwrap().is_some());
 }
@@ -30,7 +30,7 @@ fn run_releases_the_lock() {
         .unwrap();
     assert_ne!(first, second, "each lock must have a new token");
     assert!(nodes.all().all(|node| node.calls().acquire == 2));
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("r"), 0);
 }
 
@@ -82,7 +82,7 @@ fn a_lease_can_be_adopted() {
     let redlock = nodes.redlock();
     let guard = redlock.options("r").ttl(LONG).lock().unwrap();
     let lease = guard.into_lease();
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("r"), 3, "into_lease releases nothing");
 
     // Another process knows only the resource, the token and the TTL.

@@ -58,7 +58,7 @@ impl Nodes {
     /// Waits until no node has a key of this resource. The TTL must be long, so that the key does
     /// not expire.
     ///
-    /// Use this after a loss. The loss is reported before the clean-up starts, so `settled` could
+    /// Use this after a loss. The loss is reported before the clean-up starts, so `flush` could
     /// return too early.
     pub(crate) fn wait_until_gone(&self, resource: &str) {
         let start = Instant::now();

@@ -112,7 +112,7 @@ fn a_panic_releases_the_lock() {
     let lock = redlock.options("r");
     let run = AssertUnwindSafe(|| lock.run(|_| -> Result<(), Error> { panic!("in the body") }));
     catch_unwind(run).unwrap_err();
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("r"), 0);
     let owner = lock.reentrant();
     let nested = AssertUnwindSafe(|| {
@@ -121,7 +121,7 @@ fn a_panic_releases_the_lock() {
         panic!("in a nested lock")
     });
     catch_unwind(nested).unwrap_err();
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("r"), 0);
 }
 
@@ -147,7 +147,7 @@ fn blocking_calls_inside_an_async_runtime_return_an_error() {
                 .unwrap_err(),
         );
         refused(lock.reentrant().lock().unwrap_err());
-        refused(redlock.settled(SECOND).unwrap_err());
+        refused(redlock.flush(SECOND).unwrap_err());
         let lease = guards[0].lease();
         refused(redlock.adopt(&lease).unwrap_err());
         refused(redlock.extend(&lease, SECOND).unwrap_err());
@@ -162,7 +162,7 @@ fn blocking_calls_inside_an_async_runtime_return_an_error() {
         refused(guards.pop().unwrap().release().unwrap_err());
         drop(guards.pop());
     });
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(
         [0, 1, 2, 3].map(|number| nodes.count_keys(&number.to_string())),
         [3, 3, 0, 0]
@@ -224,7 +224,7 @@ fn blocking_calls_work_on_other_executors() {
         assert_eq!(guard.lost(50 * MS).unwrap(), None);
         assert!(guard.release().unwrap().is_released());
     });
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("r"), 0);
 }
 
@@ -275,7 +275,7 @@ fn threads_exclude_each_other() {
             });
         }
     });
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!((done.into_inner(), nodes.count_keys("r")), (80, 0));
 }
 
@@ -295,7 +295,7 @@ fn threads_of_one_reentrant_owner_share_the_lock() {
             });
         }
     });
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert!(nodes.all().all(|node| node.calls().acquire == 1));
     assert_eq!(nodes.count_keys("r"), 0);
 }
@@ -336,7 +336,7 @@ fn dropping_a_guard_or_a_redlock_waits_for_a_limited_time() {
     let guard = redlock.lock("r").unwrap();
     nodes.node(1).hang();
     drop(guard);
-    assert!(!redlock.settled(MS).unwrap());
+    assert!(!redlock.flush(MS).unwrap());
     drop(redlock);
     assert!(start.elapsed() < LONG / 4, "{:?}", start.elapsed());
 }

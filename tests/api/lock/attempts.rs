@@ -85,7 +85,7 @@ async fn a_request_that_was_not_sent_is_not_released() {
     };
     nodes.script(0, RequestKind::Acquire, fault);
     redlock.lock("r").try_acquire().await.unwrap_err();
-    redlock.settled().await;
+    redlock.flush().await;
     assert_eq!(nodes.memory(0).calls().total(), 0);
 }
 
@@ -239,7 +239,7 @@ fn a_guard_may_outlive_its_runtime_and_the_redlock_works_in_the_next() {
     let second = runtime();
     second.block_on(async {
         drop(redlock.lock("other").await.unwrap());
-        redlock.settled().await;
+        redlock.flush().await;
         assert_eq!(nodes.tokens("other"), [None, None, None]);
     });
 }

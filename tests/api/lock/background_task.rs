@@ -25,7 +25,7 @@ use tokio::{
 async fn a_request_is_not_polled_again_for_lack_of_budget() {
     let (redlock, guards, polls) = many_locks().await;
     drop(guards);
-    redlock.settled().await;
+    redlock.flush().await;
     assert_eq!(polls.load(Ordering::Relaxed), MANY);
 }
 
@@ -55,7 +55,7 @@ async fn many_locks() -> (Redlock, Vec<Guard>, Arc<AtomicUsize>) {
     let redlock = builder.build().unwrap();
     let locks = (0..MANY).map(|number| redlock.lock(number.to_string()).into_future());
     let guards = try_join_all(locks).await.unwrap();
-    redlock.settled().await;
+    redlock.flush().await;
     polls.store(0, Ordering::Relaxed);
     (redlock, guards, polls)
 }

@@ -26,7 +26,7 @@ async fn an_unreachable_node_is_not_released() {
     let release = redlock.lock("r").await.unwrap().release().await;
     assert!(release.is_released());
     drop(redlock.lock("r").await.unwrap());
-    redlock.settled().await;
+    redlock.flush().await;
     assert_eq!(start.elapsed(), Duration::ZERO);
     assert_eq!(nodes.memory(2).calls().total(), 0);
 }
@@ -164,7 +164,7 @@ async fn a_call_that_never_returns_is_abandoned() {
     let guard = redlock.lock("r").await.unwrap();
     guard.release().await;
     let start = Instant::now();
-    redlock.settled().await;
+    redlock.flush().await;
     assert!(start.elapsed() < 3 * SECOND, "{:?}", start.elapsed());
     assert_eq!(
         nodes.memory(2).calls().release,
@@ -175,7 +175,7 @@ async fn a_call_that_never_returns_is_abandoned() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn settled_does_not_wait_for_later_locks() {
+async fn flush_does_not_wait_for_later_locks() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.0[2].rule(|operation, _| match operation {
@@ -193,7 +193,7 @@ async fn settled_does_not_wait_for_later_locks() {
         sleep(25 * MS).await;
         redlock.lock("r").await.unwrap().release().await;
         let start = Instant::now();
-        redlock.settled().await;
+        redlock.flush().await;
         start.elapsed()
     };
     let took = tokio::select! {
@@ -219,7 +219,7 @@ async fn a_waker_called_by_the_clean_up_may_use_the_redlock() {
     let guard = redlock.lock("later").await.unwrap();
     let waker = Waker::from(Arc::new(DropGuard(std::sync::Mutex::new(Some(guard)))));
     drop(redlock.lock("r").await.unwrap());
-    let mut settled = Box::pin(redlock.settled());
+    let mut settled = Box::pin(redlock.flush());
     assert!(
         settled
             .as_mut()

@@ -139,7 +139,7 @@ async fn a_server_with_two_names_is_rejected_and_keeps_no_key() {
     let message = "nodes a and alias are the same server, each node must be independent";
     assert!(matches!(error, Error::Config(_)));
     assert_eq!(error.to_string(), message);
-    redlock.settled().await;
+    redlock.flush().await;
     assert!(a.keys().is_empty() && b.keys().is_empty());
 }
 
@@ -191,7 +191,7 @@ async fn a_duplicate_server_does_not_release_a_lease() {
     assert!(matches!(error, Error::Config(_)), "{error}");
     let error = duplicate.adopt(&lease).await.unwrap_err();
     assert!(matches!(error, Error::Config(_)), "{error}");
-    duplicate.settled().await;
+    duplicate.flush().await;
     assert!(correct.adopt(&lease).await.unwrap().is_valid());
 }
 

@@ -42,7 +42,7 @@ async fn events_contain_all_resources() {
         .unwrap()
         .release()
         .await;
-    redlock.settled().await;
+    redlock.flush().await;
     let events = log.shown();
     assert_eq!(events.len(), 5, "{events:?}");
     for event in events {
@@ -56,7 +56,7 @@ async fn events_contain_all_resources() {
 async fn a_lock_rejected_for_a_duplicate_server_is_not_reported_as_acquired() {
     let (redlock, log) = observed(super::config_errors::with_alias());
     redlock.lock("r").await.unwrap_err();
-    redlock.settled().await;
+    redlock.flush().await;
     assert_eq!(
         log.read(),
         ["attempted 1 granted", "gave up unusable after 1 in 0ns"]
@@ -74,7 +74,7 @@ async fn a_lock_rejected_for_its_fence_is_not_reported_as_acquired() {
     let nodes = Nodes::new(3);
     let (redlock, log) = observed(nodes.builder());
     redlock.lock("r").fenced().await.unwrap().release().await;
-    redlock.settled().await;
+    redlock.flush().await;
     log.read();
     for node in 0..3 {
         nodes.memory(node).forget_counter(&"r".try_into().unwrap());
@@ -86,7 +86,7 @@ async fn a_lock_rejected_for_its_fence_is_not_reported_as_acquired() {
         .retry(Retry::none())
         .await
         .unwrap_err();
-    redlock.settled().await;
+    redlock.flush().await;
     let events = log.read();
     assert!(
         events
@@ -107,7 +107,7 @@ async fn nodes_that_fail_an_admin_request_are_reported() {
     let (redlock, log) = observed(nodes.builder());
     let holder = nodes.redlock();
     let guard = holder.lock("order:1").await.unwrap();
-    holder.settled().await;
+    holder.flush().await;
     let failed = ["failed b Unreachable", "failed c TimedOut"].map(str::to_owned);
     let events = || log.read().into_iter().collect::<BTreeSet<_>>();
 

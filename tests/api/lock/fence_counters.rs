@@ -16,7 +16,7 @@ async fn next_fence(redlock: &Redlock) -> Result<Fence, Error> {
     let guard = redlock.lock("r").fenced().retry(Retry::none()).await?;
     let fence = guard.fence();
     guard.release().await;
-    redlock.settled().await;
+    redlock.flush().await;
     Ok(fence)
 }
 
@@ -64,7 +64,7 @@ async fn a_smaller_fence_than_before_is_an_error() {
         matches!(error, Error::FenceRegression { last_issued, .. } if last_issued == before),
         "{error}"
     );
-    first.settled().await;
+    first.flush().await;
     // When the clocks have caught up, fences grow again.
     tokio::time::sleep(48 * HOUR).await;
     assert!(next_fence(&first).await.unwrap() > before);

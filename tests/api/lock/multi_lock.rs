@@ -40,7 +40,7 @@ async fn resources_are_locked_together_with_one_call_per_node() {
         "{message}"
     );
     assert_eq!(nodes.tokens("c"), [None, None, None]);
-    redlock.settled().await;
+    redlock.flush().await;
 
     let released = guard.release().await;
     assert!(released.is_released(), "{released}");

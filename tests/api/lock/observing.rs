@@ -68,7 +68,7 @@ async fn acquire_release_and_drop() {
             dropped
         ]
     );
-    redlock.settled().await;
+    redlock.flush().await;
     assert_eq!(log.read_all(), ["freed Released"]);
     sleep(5 * SECOND).await;
     assert_eq!(
@@ -172,7 +172,7 @@ async fn cancelled_calls() {
         ["attempted 1 cancelled", "gave up cancelled after 1 in 10ms"]
     );
     (0..3).for_each(|node| nodes.memory(node).resume());
-    redlock.settled().await;
+    redlock.flush().await;
     // Cancel calls while they wait for another client, and while they are queued in this process.
     nodes.occupy(0..3, "r", 10 * SECOND).await;
     let guard = redlock.lock("s").await.unwrap();
@@ -206,7 +206,7 @@ async fn a_failed_node_is_reported_once_per_call() {
     nodes.memory(1).crash();
     nodes.memory(2).crash();
     redlock.lock("r").try_acquire().await.unwrap_err();
-    redlock.settled().await;
+    redlock.flush().await;
     let events = log.read();
     let failed = ["failed b Unreachable", "failed c Unreachable"];
     let end = [
@@ -233,7 +233,7 @@ async fn a_hanging_node_is_reported_when_the_node_timeout_passes() {
     assert_eq!(log.read(), [""; 0]);
     nodes.memory(2).restart();
     drop(guard);
-    redlock.settled().await;
+    redlock.flush().await;
     assert_eq!(log.read().len(), 1);
 }
 
@@ -269,7 +269,7 @@ async fn extensions_by_renewal_and_by_the_holder() {
     assert_eq!(log.gauges(), (0, 0));
     assert_eq!(log.count("lost Expired"), 1);
     drop(guard);
-    redlock.settled().await;
+    redlock.flush().await;
     assert_eq!((log.count("lost"), log.count("released")), (1, 0));
 }
 
@@ -430,7 +430,7 @@ async fn cause_all_events(nodes: &Nodes, redlock: &Redlock) {
         panic!("while the guard is held");
     });
     unwinds.join().unwrap_err();
-    redlock.settled().await;
+    redlock.flush().await;
     let guard = redlock.lock("s").await.unwrap();
     for node in 0..2 {
         nodes.script(node, RequestKind::Extend, Fault::LoseReply);
@@ -439,7 +439,7 @@ async fn cause_all_events(nodes: &Nodes, redlock: &Redlock) {
     sleep(400 * MS).await;
     guard.lost().await;
     (0..2).for_each(|node| nodes.memory(node).restart());
-    redlock.settled().await;
+    redlock.flush().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -534,7 +534,7 @@ async fn gauges_return_to_zero() {
         task.await.unwrap();
     }
     nodes.memory(2).resume();
-    redlock.settled().await;
+    redlock.flush().await;
     assert_eq!(log.gauges(), (0, 0));
     assert_eq!(log.count("waiting"), log.count("waited"));
     let ends = ["released", "detached", "lost"].map(|end| log.count(end));

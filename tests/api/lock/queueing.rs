@@ -34,7 +34,7 @@ async fn the_queue_of_one_process_is_fair_and_sends_no_additional_requests() {
     // `join_all` polls the tasks in this order.
     join_all(tasks).await;
     assert_eq!(*order.lock().unwrap(), (0..TASKS).collect::<Vec<_>>());
-    redlock.settled().await;
+    redlock.flush().await;
     let calls = nodes.memory(0).calls();
     assert_eq!(
         (calls.acquire, calls.release),

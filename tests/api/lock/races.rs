@@ -281,7 +281,7 @@ async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
     for holder in holders {
         holder.await.unwrap();
     }
-    redlock.settled().await;
+    redlock.flush().await;
     assert_eq!(nodes.count_keys(), 0);
     let extended = nodes.memory(0).calls().extend;
     // Calls to `extend` and `adopt` account for 1400 extensions. The rest are renewals.

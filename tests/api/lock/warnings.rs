@@ -43,7 +43,7 @@ fn observed(nodes: &Nodes) -> (Redlock, Arc<WarningLog>) {
 
 async fn lock(redlock: &Redlock) {
     redlock.lock("r").await.unwrap().release().await;
-    redlock.settled().await;
+    redlock.flush().await;
 }
 
 #[tokio::test(start_paused = true)]

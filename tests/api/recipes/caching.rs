@@ -176,7 +176,7 @@ async fn fifty_processes_compute_once() {
     assert!(all.iter().all(|got| value(got) == "1"), "{all:?}");
     assert_eq!(setup.computed(), 1);
     for redlock in &redlocks {
-        redlock.settled().await;
+        redlock.flush().await;
     }
     assert_eq!(setup.nodes.count_keys(), 0);
 }

@@ -225,7 +225,7 @@ async fn a_job_is_marked_as_done_after_a_short_outage_whatever_the_retry_policy(
 
 #[tokio::test(start_paused = true)]
 async fn a_daily_job_runs_on_each_day_of_a_paused_week() {
-    let job = redlock_testkit::redlock(1).once_per("job", DAY);
+    let job = redlock_testkit::redlock(1).once_per_tick("job", DAY);
     for day in 0..7 {
         assert_eq!(job.run(async |_| ()).await.unwrap(), Some(()), "day {day}");
         assert_eq!(job.run(async |_| ()).await.unwrap(), None, "day {day}");
@@ -242,7 +242,7 @@ async fn the_default_ttl_follows_the_window_unless_a_setting_says_otherwise() {
         (job(DAY), 60),
         (job(30 * SECOND), 30),
         (job(SECOND), 10),
-        (plain.once_per("job", 40 * SECOND), 20),
+        (plain.once_per_tick("job", 40 * SECOND), 20),
         (job(DAY).configure_lock(|lock| lock.max_hold(5 * SECOND)), 5),
         (job(DAY).configure_lock(|lock| lock.ttl(90 * SECOND)), 90),
         (with_ttl.once("job", 1, DAY), 10),
@@ -256,7 +256,7 @@ async fn the_default_ttl_follows_the_window_unless_a_setting_says_otherwise() {
 async fn only_a_periodic_job_has_a_default_timeout() {
     let redlock = redlock_testkit::redlock(1);
     let _overrun = redlock.lock("job").await.unwrap();
-    let periodic = redlock.once_per("job", 600 * SECOND);
+    let periodic = redlock.once_per_tick("job", 600 * SECOND);
     let patient = periodic
         .clone()
         .configure_lock(|lock| lock.timeout(900 * SECOND));

@@ -22,7 +22,7 @@ async fn nested_guards_send_no_requests() {
     // Guards can be released or dropped in any order.
     assert!(outer.release().await.is_none());
     drop(innermost);
-    redlock.settled().await;
+    redlock.flush().await;
     assert!(inner.is_valid() && inner.depth() == 1);
     assert_eq!(
         (nodes.count_keys(), nodes.memory(0).calls().release),

@@ -114,7 +114,7 @@ async fn the_release_of_any_permit_wakes_a_waiter_of_another_process() {
         assert_eq!(*waiting.await.unwrap().unwrap().resource(), name);
         assert!(start.elapsed() < 20 * MS, "{:?}", start.elapsed());
         drop(guards);
-        here.settled().await;
+        here.flush().await;
     }
 }
 

@@ -65,7 +65,7 @@ async fn permits_readers_writers_and_computations_work_with_any_setting() {
             }
             let lock = redlock.rw_lock("r");
             lock.write().await?.release().await;
-            redlock.settled().await;
+            redlock.flush().await;
             lock.read().await?.release().await;
             let cache = MemoryCache::on_tokio();
             let compute = async || Ok::<_, Error>(String::new());

@@ -42,7 +42,7 @@ fn a_lock_is_renewed_while_its_thread_sleeps_and_two_servers_hang() {
     assert!(guard.release().unwrap().is_released());
     servers[0].cont();
     servers[1].cont();
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert_eq!(count_keys(&servers), 0);
 }
 
@@ -62,7 +62,7 @@ fn several_resources_can_be_locked_inspected_and_reset() {
     reset_two_resources(&redlock, &servers);
     // The holder in this process has been notified, and has released the third resource.
     assert!(!guard.is_valid());
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert!(!redlock.is_locked("a:1").unwrap() && !redlock.is_locked("b").unwrap());
 }
 
@@ -78,7 +78,7 @@ fn after_a_reset_by_another_process_the_other_resource_stays_locked() {
     reset_two_resources(&other, &servers);
     assert!(!redlock.is_locked("a:1").unwrap() && redlock.is_locked("b").unwrap());
     drop(guard);
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     assert!(!redlock.is_locked("b").unwrap());
 }
 
@@ -100,7 +100,7 @@ fn lock_three_resources(redlock: &blocking::Redlock) -> blocking::Guard {
         .owner("host-1")
         .ttl(10 * LONG);
     let guard = lock.lock().unwrap();
-    assert!(redlock.settled(LONG).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
     guard
 }
 

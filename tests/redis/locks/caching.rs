@@ -73,7 +73,7 @@ async fn one_of_fifty_clients_computes_a_missing_value(libraries: Libraries) {
     assert_eq!(computed.load(Ordering::Relaxed), 1);
 
     for client in &clients {
-        client.redlock.settled().await;
+        client.redlock.flush().await;
     }
     // Only the value is left.
     assert_eq!(count_keys(&servers), 1);
@@ -103,7 +103,7 @@ async fn the_lock_of_a_computation_can_be_listed_and_reset(libraries: Libraries)
         .run(async || Ok::<_, String>("1".to_owned()))
         .await
         .unwrap();
-    redlock.settled().await;
+    redlock.flush().await;
     let mut listed = Vec::new();
     let mut removed = Vec::new();
     let reset = async {
@@ -124,7 +124,7 @@ async fn the_lock_of_a_computation_can_be_listed_and_reset(libraries: Libraries)
         "{listed:?} {removed:?}"
     );
     assert_eq!(found, "1");
-    redlock.settled().await;
+    redlock.flush().await;
     // The second value is only cached if its computation did not notice the reset.
     assert!((1..=2).contains(&count_keys(&servers)));
 }

@@ -42,7 +42,7 @@ async fn survives_the_death_of(victim: usize) {
             .unwrap()
     };
     wait_until("the other client waits", || servers.iter().all(has_waiter)).await;
-    holder.settled().await;
+    holder.flush().await;
     servers[2].cmd::<()>(&["DEL", "r"]).unwrap();
 
     second_after_grant.await;
@@ -63,7 +63,7 @@ async fn a_server_that_resumes_and_refuses_an_old_extension_does_not_end_the_loc
     let mut guard = redlock.lock("r").await.unwrap();
     let has_key = |server: &Server| server.cmd::<bool>(&["EXISTS", "r"]).unwrap();
     wait_until("all servers have the key", || servers.iter().all(has_key)).await;
-    redlock.settled().await;
+    redlock.flush().await;
     servers[2].cmd::<()>(&["DEL", "r"]).unwrap();
 
     // The key of the first server expires while it hangs.
@@ -74,7 +74,7 @@ async fn a_server_that_resumes_and_refuses_an_old_extension_does_not_end_the_loc
     guard.extend(10 * LONG).await.unwrap();
 
     servers[0].cont();
-    redlock.settled().await;
+    redlock.flush().await;
     guard.check().unwrap();
     assert!(servers.iter().all(has_key));
 }

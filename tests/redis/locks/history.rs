@@ -48,7 +48,7 @@ async fn increment_repeatedly(
         }
         guard.release().await;
     }
-    redlock.settled().await;
+    redlock.flush().await;
 }
 
 also_with_mixed_libraries!(

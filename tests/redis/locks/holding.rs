@@ -81,7 +81,7 @@ async fn a_lock_is_renewed_while_a_minority_hangs(libraries: Libraries) {
     wait_for_renewals(&guard, 5).await;
     servers[1].cont();
     assert!(guard.release().await.is_released());
-    redlock.settled().await;
+    redlock.flush().await;
     assert_eq!(count_keys(&servers), 0);
 }
 
@@ -136,7 +136,7 @@ async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
     assert_eq!(lost, 0);
 
     drop((guards, warm));
-    redlock.settled().await;
+    redlock.flush().await;
     assert_eq!(count_keys(&servers), 0);
 }
 
@@ -200,7 +200,7 @@ async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace(libraries: Lib
             refused => assert!(!is_free, "{refused:?}"),
         }
         // Wait for the clean-up, or keys from this attempt could block the next one.
-        redlock.settled().await;
+        redlock.flush().await;
     }
     let free = killed.elapsed();
     assert!(

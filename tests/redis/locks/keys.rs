@@ -64,7 +64,7 @@ async fn a_writer_has_the_keys_of_32_readers() {
 #[tokio::test]
 async fn a_job_with_a_period_has_the_documented_key_and_label() {
     let server = Server::start().unwrap();
-    let job = client(&server.url()).once_per("report", HOUR);
+    let job = client(&server.url()).once_per_tick("report", HOUR);
     let look = async |_| assert_eq!(server.keys().unwrap(), ["report"]);
     job.run(look).await.unwrap().unwrap();
 

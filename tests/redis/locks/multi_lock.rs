@@ -115,7 +115,7 @@ async fn overlapping_groups_of_resources_exclude_each_other_without_deadlocks() 
         println!("{names:?}: {acquired} acquired, longest wait {longest_wait:?}");
     }
     for redlock in &redlocks {
-        redlock.settled().await;
+        redlock.flush().await;
     }
     assert_eq!(count_keys(&servers), 0, "keys are left");
     let counted: Vec<_> = counters

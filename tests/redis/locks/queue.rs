@@ -27,7 +27,7 @@ async fn processes_get_the_lock_in_the_order_in_which_they_joined() {
             let guard = process.lock("r").fenced().await.unwrap();
             let fence = guard.fence();
             guard.release().await;
-            process.settled().await;
+            process.flush().await;
             fence
         }));
         let has_joined = |server: &Server| {

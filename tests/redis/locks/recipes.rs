@@ -194,7 +194,7 @@ async fn latency_of_permits_is_measured() {
         };
         times[kind].push(start.elapsed());
         assert!(guard.unwrap().release().await.is_released());
-        here.settled().await;
+        here.flush().await;
     }
     let [lock, free, nearly_full] = times.map(|mut times| {
         times.sort_unstable();

@@ -22,7 +22,7 @@ async fn a_full_semaphore_refuses_after_a_few_requests() {
         .write()
         .await
         .unwrap();
-    holder.settled().await;
+    holder.flush().await;
     other.check().await.unwrap();
     let requests = || server.calls("set").unwrap() + server.calls("evalsha").unwrap();
 

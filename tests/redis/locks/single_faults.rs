@@ -45,7 +45,7 @@ async fn a_fault_of_one_node_does_not_delay_locks(libraries: Libraries) {
         let redlock = libraries.open(urls);
         redlock.lock("r").await.unwrap().release().await;
         // Waits until the slower nodes are connected, too.
-        redlock.settled().await;
+        redlock.flush().await;
         fault(&servers[0], &proxy);
         let pair = async |round| {
             // Each round has its own name, because a slow node may still store the previous key.
@@ -67,7 +67,7 @@ async fn a_fault_of_one_node_does_not_delay_locks(libraries: Libraries) {
         servers[0].promote().unwrap();
         servers[0].free_memory().unwrap();
         proxy.heal().unwrap();
-        redlock.settled().await;
+        redlock.flush().await;
         assert_eq!(count_keys(&servers), 0, "{name}");
     }
 }

@@ -151,7 +151,7 @@ async fn soak(libraries: Libraries, seconds: u64) {
         all.add(&result);
     }
     let settling = Instant::now();
-    redlock.settled().await;
+    redlock.flush().await;
     let settling = settling.elapsed();
     // The connections for subscriptions are closed a little later.
     let mut connections: Vec<_>;
@@ -200,7 +200,7 @@ async fn a_server_that_hung_under_load_keeps_no_keys(libraries: Libraries) {
     let redlock = libraries.redlock(&servers);
     redlock.lock("warm").await.unwrap().release().await;
     // Waits until the slower nodes are connected, too.
-    redlock.settled().await;
+    redlock.flush().await;
     servers[2].stop();
     let mut workers = JoinSet::new();
     for task in 0..50 {
@@ -214,7 +214,7 @@ async fn a_server_that_hung_under_load_keeps_no_keys(libraries: Libraries) {
     }
     workers.join_all().await;
     servers[2].cont();
-    redlock.settled().await;
+    redlock.flush().await;
     let calls = servers[2].calls("set").unwrap();
     println!("{calls} acquires reached the hanging server");
     assert!(calls > 1, "no request reached the hanging server");

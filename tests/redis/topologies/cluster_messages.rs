@@ -71,7 +71,7 @@ async fn free_locks_send_no_message_between_servers(adapter: Adapter) {
     ] {
         assert!(guard.release().await.is_released());
     }
-    redlock.settled().await;
+    redlock.flush().await;
     assert_eq!(messages(&cluster), 0);
 }
 

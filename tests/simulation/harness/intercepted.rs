@@ -81,7 +81,7 @@ impl<I: Interceptor> LockNode for Intercepted<I> {
         None
     }
 
-    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+    fn backup(&self) -> Option<Arc<dyn LockNode>> {
         None
     }
 

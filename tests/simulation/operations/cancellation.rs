@@ -71,7 +71,7 @@ impl CancellationTest {
         let task = async move {
             hold.await;
             guard.release().await;
-            redlock.settled().await;
+            redlock.flush().await;
         };
         other.spawn(task).unwrap();
         self
@@ -108,7 +108,7 @@ impl CancellationTest {
         self.sim.block_on(async {
             // After this pause, the other client has released the lock.
             self.sim.sleep(30 * MS).await;
-            self.redlock.settled().await;
+            self.redlock.flush().await;
         });
         let took = self.sim.now().since(start);
         assert!(took < 100 * MS, "cleanup took {took:?}");
@@ -248,7 +248,7 @@ fn a_vote_after_the_release_of_a_lease_expires_with_its_ttl() {
             fixture.sim.block_on(fixture.redlock.release(&lease));
         }
         fixture.sim.advance(100 * MS);
-        fixture.sim.block_on(fixture.redlock.settled());
+        fixture.sim.block_on(fixture.redlock.flush());
         assert!(
             fixture.keys() < 2,
             "seed {seed}: a majority of the nodes has the key"

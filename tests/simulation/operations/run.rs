@@ -164,7 +164,7 @@ impl SimRun {
         let start = self.sim.now();
         let steps = self.sim.steps();
         for client in &self.clients {
-            client.redlock.settled().await;
+            client.redlock.flush().await;
         }
         let took = self.sim.now().since(start);
         let steps = u32::try_from(self.sim.steps() - steps).unwrap_or(u32::MAX);

@@ -48,7 +48,7 @@ impl ClientWorkload {
                 self.acquire(&lock).await;
             }
             if self.random().chance(0.3) {
-                self.redlock.settled().await;
+                self.redlock.flush().await;
                 self.expect_no_orphans("while other clients work");
             }
         }

@@ -118,7 +118,7 @@ impl Usage {
             }
             Self::PeriodicJob => {
                 // Each period has its own marks.
-                let job = redlock.once_per(name, HOUR * (round as u32 + 1));
+                let job = redlock.once_per_tick(name, HOUR * (round as u32 + 1));
                 return job.run(|_| work()).await.map(drop);
             }
             Self::Leader => {

@@ -188,7 +188,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
             if is_long || recorder.seed().is_multiple_of(10) {
                 for_each(&tasks, |task| async move { task.last_round().await }).await;
             }
-            join_all(redlocks.iter().map(Redlock::settled)).await;
+            join_all(redlocks.iter().map(Redlock::flush)).await;
             let keys = || cluster.nodes().iter().flat_map(|node| node.keys());
             let is_gate =
                 |name: &Resource| matches!(name.as_part(), Some((_, Part::Gate | Part::RwGate)));

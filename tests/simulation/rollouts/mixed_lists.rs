@@ -39,7 +39,7 @@ fn a_lease_is_lost_if_a_process_with_the_longer_list_adopts_it() {
             let lease = short.lock("s").await.unwrap().into_lease();
             let error = long.adopt(&lease).await.unwrap_err();
             assert!(matches!(error, Error::Lost { .. }), "{error}");
-            long.settled().await;
+            long.flush().await;
             assert!(short.lock("s").try_acquire().await.unwrap().is_some());
         });
     }
@@ -186,7 +186,7 @@ impl Nodes {
             let guard = redlock.lock("r").fenced().await.unwrap();
             let fence = guard.fence();
             guard.release().await;
-            redlock.settled().await;
+            redlock.flush().await;
             fence
         })
     }

@@ -72,7 +72,7 @@ fn a_timeout_bounds_every_call_to_a_hanging_node() {
     let owner = lock.clone().reentrant();
     let semaphore = redlock.semaphore("s", 3);
     let rw_lock = redlock.rw_lock("rw");
-    let job = redlock.once_per("job", 60 * SECOND);
+    let job = redlock.once_per_tick("job", 60 * SECOND);
     let calls = [
         lock.clone().into_future().map(Result::err).boxed(),
         lock.try_acquire().map(Result::err).boxed(),

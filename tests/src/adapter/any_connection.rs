@@ -97,8 +97,8 @@ impl<C: Connection + Into<AnyConnection>> Connector<AnyConnection> for AnyConnec
         self.0.is_borrowed()
     }
 
-    fn duplicate(&self) -> Option<SharedConnector<AnyConnection>> {
-        Some(Arc::new(Self(self.0.duplicate()?)))
+    fn backup(&self) -> Option<SharedConnector<AnyConnection>> {
+        Some(Arc::new(Self(self.0.backup()?)))
     }
 
     fn is_cluster(&self) -> bool {

@@ -230,7 +230,7 @@ where
             if let Ok(Some(guard)) = first {
                 guard.release().await;
                 // The release may have timed out. Its key must be gone before the next step.
-                in_time(redlock.settled()).await?;
+                in_time(redlock.flush()).await?;
                 break;
             }
             // On a busy machine, the answer may be late. Retry with a new node, which has to

@@ -287,7 +287,7 @@ impl LockNode for Node {
         None
     }
 
-    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+    fn backup(&self) -> Option<Arc<dyn LockNode>> {
         None
     }
 

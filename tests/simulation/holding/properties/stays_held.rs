@@ -52,7 +52,7 @@ pub(crate) fn survives_failures_of_single_nodes(recorder: &Recorder) -> CheckRes
     })?;
     let release = fixture.sim.block_on(guard.release());
     check(release.is_released(), || format!("{release}"))?;
-    fixture.sim.block_on(redlock.settled());
+    fixture.sim.block_on(redlock.flush());
     check(fixture.keys() == 0, || "a restored key is left".to_owned())
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn restores_keys_again(recorder: &Recorder) -> CheckResult {
         format!("only {} nodes have the key", fixture.keys())
     })?;
     drop(guard);
-    fixture.sim.block_on(redlock.settled());
+    fixture.sim.block_on(redlock.flush());
     check(fixture.keys() == 0, || "a restored key is left".to_owned())
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn leaves_no_restored_keys(recorder: &Recorder) -> CheckResult {
             .sim
             .advance(fixture.random().between(Duration::ZERO, NODE_TIMEOUT / 20));
         drop(guard);
-        fixture.sim.block_on(redlock.settled());
+        fixture.sim.block_on(redlock.flush());
         check(fixture.keys() == 0, || "a restored key is left".to_owned())?;
     }
     Ok(())

@@ -253,7 +253,7 @@ impl WaitRun {
     /// Waits for the cleanup of all clients, and checks that no subscription and no key is left.
     async fn settle(&self, when: &str) {
         for waiter in &self.waiters {
-            waiter.redlock.settled().await;
+            waiter.redlock.flush().await;
         }
         let network = &self.settings.network;
         let mut pause = network.longest_latency.max(network.longest_spike) * 2;
