@@ -36,7 +36,7 @@ fn blocking_calls_in_a_destructor_of_an_ending_thread_work_or_return_an_error() 
     let lock = redlock.options("r");
     let ending = thread::spawn(move || {
         FIRST_VALUE.set(Some(OnDrop(Some(Box::new(first)))));
-        drop(lock.lock().unwrap());
+        drop(lock.acquire().unwrap());
         SECOND_VALUE.set(Some(OnDrop(Some(Box::new(second)))));
     });
     ending.join().unwrap();

@@ -156,7 +156,7 @@ mod tests {
         let one = acquired("one");
         let other = acquired("other");
         let owner = parent.redlock.lock("nested").reentrant();
-        let nested = parent.wait(owner.lock()).unwrap().unwrap();
+        let nested = parent.wait(owner.acquire()).unwrap().unwrap();
         let listed = parent
             .wait(async { parent.redlock.list("") })
             .unwrap()

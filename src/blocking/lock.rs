@@ -12,7 +12,7 @@ use super::{FencedGuard, Guard, Reentrant, bridge::Bridge, guard::BlockingGuard}
 /// use std::time::Duration;
 ///
 /// # fn example(redlock: redlocks::blocking::Redlock) -> Result<(), redlocks::Error> {
-/// let guard = redlock.options("job").timeout(Duration::from_secs(5)).lock()?;
+/// let guard = redlock.options("job").timeout(Duration::from_secs(5)).acquire()?;
 /// # Ok(())
 /// # }
 /// ```
@@ -20,7 +20,7 @@ use super::{FencedGuard, Guard, Reentrant, bridge::Bridge, guard::BlockingGuard}
 /// The settings are those of the async [`Lock`](crate::Lock).
 #[derive(derive_more::Debug)]
 #[debug("{lock:?}")]
-#[must_use = "this only has settings: call `lock` or `try_lock`"]
+#[must_use = "this only has settings: call `acquire` or `try_acquire`"]
 pub struct Lock<G: BlockingGuard = Guard> {
     pub(super) lock: redlock_core::Lock<G::Held>,
     pub(super) bridge: Arc<Bridge>,
@@ -110,7 +110,7 @@ impl<G: BlockingGuard> Lock<G> {
     ///
     /// Any error from awaiting the async [`Lock`](crate::Lock), and a [refusal to
     /// wait](super#refusals-to-wait).
-    pub fn lock(&self) -> Result<G, Error> {
+    pub fn acquire(&self) -> Result<G, Error> {
         let guard = self.bridge.wait(self.lock.clone().into_future())??;
         Ok(G::from_async(guard, &self.bridge))
     }
@@ -121,7 +121,7 @@ impl<G: BlockingGuard> Lock<G> {
     /// # Errors
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
-    pub fn try_lock(&self) -> Result<Option<G>, Error> {
+    pub fn try_acquire(&self) -> Result<Option<G>, Error> {
         let guard = self.bridge.wait(self.lock.try_acquire())??;
         Ok(guard.map(|guard| G::from_async(guard, &self.bridge)))
     }
@@ -132,7 +132,7 @@ impl<G: BlockingGuard> Lock<G> {
     /// # Errors
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
-    pub fn try_lock_as(&self, token: Token) -> Result<Option<G>, Error> {
+    pub fn try_acquire_as(&self, token: Token) -> Result<Option<G>, Error> {
         let guard = self.bridge.wait(self.lock.try_acquire_as(token))??;
         Ok(guard.map(|guard| G::from_async(guard, &self.bridge)))
     }
@@ -145,7 +145,7 @@ impl<G: BlockingGuard> Lock<G> {
     ///
     /// # Errors
     ///
-    /// Any error from [`lock`](Self::lock), in which case the body did not run; [`Error::Lost`] if
+    /// Any error from [`acquire`](Self::acquire), in which case the body did not run; [`Error::Lost`] if
     /// the lock was lost before the body ended; or the error that the body returned.
     ///
     /// # Panics
@@ -156,7 +156,7 @@ impl<G: BlockingGuard> Lock<G> {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        run_under(self.lock()?, body)
+        run_under(self.acquire()?, body)
     }
 
     /// [Runs](Self::run) `body` under the lock, but only if the lock is free. `None` means that
@@ -164,7 +164,7 @@ impl<G: BlockingGuard> Lock<G> {
     ///
     /// # Errors
     ///
-    /// The same as for [`try_lock`](Self::try_lock) and [`run`](Self::run).
+    /// The same as for [`try_acquire`](Self::try_acquire) and [`run`](Self::run).
     ///
     /// # Panics
     ///
@@ -174,7 +174,7 @@ impl<G: BlockingGuard> Lock<G> {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        let Some(guard) = self.try_lock()? else {
+        let Some(guard) = self.try_acquire()? else {
             return Ok(None);
         };
         run_under(guard, body).map(Some)

@@ -45,7 +45,7 @@ impl Redlock {
     /// Any error from awaiting the async [`Lock`](crate::Lock), and a [refusal to
     /// wait](super#refusals-to-wait).
     pub fn lock(&self, resource: impl IntoName<Resource>) -> Result<Guard, Error> {
-        self.options(resource).lock()
+        self.options(resource).acquire()
     }
 
     /// Acquires the lock if it is free. `None` means that another client holds it.
@@ -55,7 +55,7 @@ impl Redlock {
     /// Any error from [`Lock::try_acquire`](crate::Lock::try_acquire), and a [refusal to
     /// wait](super#refusals-to-wait).
     pub fn try_lock(&self, resource: impl IntoName<Resource>) -> Result<Option<Guard>, Error> {
-        self.options(resource).try_lock()
+        self.options(resource).try_acquire()
     }
 
     /// Waits until several resources are free and locks them together:
@@ -68,7 +68,7 @@ impl Redlock {
         &self,
         resources: impl IntoIterator<Item = impl IntoName<Resource>>,
     ) -> Result<Guard, Error> {
-        self.options_all(resources).lock()
+        self.options_all(resources).acquire()
     }
 
     /// Returns a lock with its own settings, such as a timeout. This does not acquire it yet.
@@ -76,7 +76,7 @@ impl Redlock {
     /// ```
     /// # use std::time::Duration;
     /// # fn example(redlock: redlocks::blocking::Redlock) -> Result<(), redlocks::Error> {
-    /// let guard = redlock.options("job").timeout(Duration::from_secs(5)).lock()?;
+    /// let guard = redlock.options("job").timeout(Duration::from_secs(5)).acquire()?;
     /// # Ok(())
     /// # }
     /// ```

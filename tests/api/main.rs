@@ -10,6 +10,7 @@ mod in_memory;
 mod job_runner;
 mod lock;
 mod open;
+mod owned_futures;
 mod recipes;
 mod recorded_metrics;
 mod support;

@@ -115,7 +115,7 @@ async fn recipes_show_no_token() {
     let redlock = setup.redlock();
 
     let owner = redlock.lock("reentrant").reentrant();
-    transcript.debug(&(owner.lock().await.unwrap(), &owner));
+    transcript.debug(&(owner.acquire().await.unwrap(), &owner));
 
     let semaphore = redlock.semaphore("semaphore", 1).timeout(SECOND);
     let permit = semaphore.acquire().await.unwrap();

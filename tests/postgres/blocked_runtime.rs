@@ -250,7 +250,7 @@ fn a_frozen_process_loses_its_lock_and_notices() {
     });
     for (store, program) in stores.iter().zip(frozen) {
         let other = redlocks::blocking::open(store.url()).unwrap();
-        let guard = other.options("job").timeout(LONG).lock();
+        let guard = other.options("job").timeout(LONG).acquire();
         kill_process(Pid::from_child(&program), Signal::CONT).unwrap();
         assert!(guard.unwrap().is_valid());
         let error = String::from_utf8(program.wait_with_output().unwrap().stderr).unwrap();

@@ -84,7 +84,7 @@ async fn share_locks(
 ) -> Vec<(&'static str, bool)> {
     let _lock = app.lock(short("l")).fenced().await.unwrap();
     let _set = app.lock_all(["{t}a", "{t}b"].map(short)).await.unwrap();
-    let _reentrant = app.lock(short("e")).reentrant().lock().await.unwrap();
+    let _reentrant = app.lock(short("e")).reentrant().acquire().await.unwrap();
     let _permit = app.semaphore(short("p"), 1).acquire().await.unwrap();
     let _writer = app.rw_lock(short("w")).write().await.unwrap();
     let _reader = app.rw_lock(short("r")).read().await.unwrap();
@@ -227,7 +227,7 @@ async fn hold_each_recipe(host: &Redlock, stem: &str) {
     let _reentrant = host
         .lock(name("reentrant"))
         .reentrant()
-        .lock()
+        .acquire()
         .await
         .unwrap();
     let _writer = host.rw_lock(name("writer")).write().await.unwrap();
@@ -245,7 +245,7 @@ async fn hold_each_recipe(host: &Redlock, stem: &str) {
     let election = host.leader(name("leader"));
     tokio::select! {
         _ = value.run(async || pending::<Result<String, Error>>().await) => {}
-        _ = election.run(async |_| pending::<Result<(), Error>>().await) => {}
+        _ = election.run(async |_| pending().await) => {}
     }
 }
 

@@ -31,13 +31,14 @@ use crate::{
 ///
 /// | what you want | how |
 /// |---|---|
-/// | wait until the lock is free | `lock.await?` |
+/// | wait until the lock is free | `lock.await?`, or [`acquire`](Self::acquire) to keep the `Lock` |
 /// | wait for at most five seconds | `lock.timeout(Duration::from_secs(5)).await?` |
 /// | skip the work if the lock is held | [`try_acquire`](Self::try_acquire), [`try_run`](Self::try_run) |
 /// | run a job and release afterwards | [`run`](Self::run) |
 ///
 /// Created by [`Redlock::lock`](crate::Redlock::lock) and [`lock_all`](crate::Redlock::lock_all).
-/// Clones compete for the lock like separate clients.
+/// Clones compete for the lock like separate clients. The futures of its methods own a clone, so
+/// you can pass them to `tokio::spawn` or `select!`.
 ///
 /// `G` is the type of guard that is returned: a [`Guard`], or after [`fenced`](Self::fenced) a
 /// [`FencedGuard`].
@@ -247,6 +248,26 @@ impl<G> Lock<G> {
 }
 
 impl<G: LockGuard> Lock<G> {
+    /// Waits until the lock is free, for as long as that takes unless there is a
+    /// [timeout](Self::timeout). Awaiting the lock does the same, but consumes it.
+    ///
+    /// Processes take turns, in the order in which they joined the queue. Tasks of one process get
+    /// the lock in the order in which they started to wait.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::TimedOut`] after the timeout.
+    /// * [`Error::Unavailable`] or [`Error::TooSlow`] if too few nodes answer: after the attempts of
+    ///   the [retry policy](Self::retry), or at once if retrying cannot help.
+    /// * [`Error::Config`] for invalid settings.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, whatever it has acquired is released in the background.
+    pub fn acquire(&self) -> impl Future<Output = Result<G, Error>> + use<G> {
+        self.clone().into_future()
+    }
+
     /// Acquires the lock if it is free. `None` means that another client holds it, or that it is
     /// reserved for the next waiter.
     ///
@@ -264,8 +285,8 @@ impl<G: LockGuard> Lock<G> {
     /// # Cancel safety
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
-    pub async fn try_acquire(&self) -> Result<Option<G>, Error> {
-        self.try_spec(self.spec()?).await
+    pub fn try_acquire(&self) -> impl Future<Output = Result<Option<G>, Error>> + use<G> {
+        self.clone().try_with(None)
     }
 
     /// Acquires the lock if it is free, using a token that you choose. Use it instead of
@@ -284,12 +305,11 @@ impl<G: LockGuard> Lock<G> {
     /// # Cancel safety
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
-    pub async fn try_acquire_as(&self, token: Token) -> Result<Option<G>, Error> {
-        let spec = LockSpec {
-            token: Some(token),
-            ..self.spec()?
-        };
-        self.try_spec(spec).await
+    pub fn try_acquire_as(
+        &self,
+        token: Token,
+    ) -> impl Future<Output = Result<Option<G>, Error>> + use<G> {
+        self.clone().try_with(Some(token))
     }
 
     /// Waits for the lock, runs `body`, and releases the lock, even if the body fails or panics.
@@ -333,13 +353,17 @@ impl<G: LockGuard> Lock<G> {
     /// # Cancel safety
     ///
     /// If the future is dropped, the body is dropped and the lock is released in the background.
-    pub async fn run<F, R, T, E>(&self, body: F) -> Result<T, E>
+    pub fn run<F, R, T, E>(
+        &self,
+        body: F,
+    ) -> impl Future<Output = Result<T, E>> + use<G, F, R, T, E>
     where
         F: AsyncFnOnce(Lease) -> R,
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        run_under(self.acquire().await?.into(), body).await
+        let acquire = self.acquire();
+        async move { run_under(acquire.await?.into(), body).await }
     }
 
     /// [Runs](Self::run) `body` under the lock, but only if the lock is free. `None` means that
@@ -352,19 +376,27 @@ impl<G: LockGuard> Lock<G> {
     /// # Cancel safety
     ///
     /// If the future is dropped, the body is dropped and the lock is released in the background.
-    pub async fn try_run<F, R, T, E>(&self, body: F) -> Result<Option<T>, E>
+    pub fn try_run<F, R, T, E>(
+        &self,
+        body: F,
+    ) -> impl Future<Output = Result<Option<T>, E>> + use<G, F, R, T, E>
     where
         F: AsyncFnOnce(Lease) -> R,
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        let Some(guard) = self.try_acquire().await? else {
-            return Ok(None);
-        };
-        run_under(guard.into(), body).await.map(Some)
+        let lock = self.clone();
+        async move {
+            let Some(guard) = lock.try_acquire().await? else {
+                return Ok(None);
+            };
+            run_under(guard.into(), body).await.map(Some)
+        }
     }
 
-    async fn try_spec(&self, spec: LockSpec) -> Result<Option<G>, Error> {
+    async fn try_with(self, token: Option<Token>) -> Result<Option<G>, Error> {
+        let mut spec = self.spec()?;
+        spec.token = token;
         let waiter = self.waiter(spec).observed();
         match waiter.finish(waiter.try_acquire().await) {
             Err(Error::Contended(report))
@@ -376,31 +408,18 @@ impl<G: LockGuard> Lock<G> {
             result => result.map(G::from_guard).map(Some),
         }
     }
-
-    /// Waits for the lock, and acquires it.
-    async fn acquire(&self) -> Result<G, Error> {
-        let waiter = self.begin()?;
-        waiter.finish(waiter.acquire().await).map(G::from_guard)
-    }
 }
 
 impl<G: LockGuard> IntoFuture for Lock<G> {
     type Output = Result<G, Error>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
-    /// Waits until the lock is free, for as long as that takes unless there is a
-    /// [timeout](Lock::timeout).
-    ///
-    /// Processes take turns, in the order in which they joined the queue. Tasks of one process get
-    /// the lock in the order in which they started to wait.
-    ///
-    /// Errors: [`Error::TimedOut`]; [`Error::Unavailable`] or [`Error::TooSlow`] if too few nodes
-    /// answer, after the attempts of the [retry policy](Lock::retry), or at once if retrying cannot
-    /// help, as with a wrong password; [`Error::Config`] for invalid settings.
-    ///
-    /// If the future is dropped, whatever it has acquired is released in the background.
+    /// The same as [`Lock::acquire`].
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.acquire().await })
+        Box::pin(async move {
+            let waiter = self.begin()?;
+            waiter.finish(waiter.acquire().await).map(G::from_guard)
+        })
     }
 }
 

@@ -132,25 +132,31 @@ impl Once {
     /// # Cancel safety
     ///
     /// If the future is dropped, the job is dropped, and another host may run it.
-    pub async fn run<F, R, T, E>(&self, job: F) -> Result<Option<T>, E>
+    pub fn run<F, R, T, E>(
+        &self,
+        job: F,
+    ) -> impl Future<Output = Result<Option<T>, E>> + use<F, R, T, E>
     where
         F: AsyncFnOnce(Lease) -> R,
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        let Some((guard, mark)) = self.acquire().await? else {
-            return Ok(None);
-        };
-        // `while_held` would discard the result of a job whose last step has outlasted the lock.
-        let mut result = None;
-        let job = job(guard.lease()).map(|output| result = Some(output.into_result()));
-        let held = guard.while_held(job).await;
-        let result = self.finish(&mark, held, result).await;
-        if guard.is_valid() {
-            // The release logs a loss. It is no error here, because the job must not be repeated.
-            guard.release().await;
+        let this = self.clone();
+        async move {
+            let Some((guard, mark)) = this.acquire().await? else {
+                return Ok(None);
+            };
+            // `while_held` would discard the result of a job whose last step has outlasted the lock.
+            let mut result = None;
+            let job = job(guard.lease()).map(|output| result = Some(output.into_result()));
+            let held = guard.while_held(job).await;
+            let result = this.finish(&mark, held, result).await;
+            if guard.is_valid() {
+                // The release logs a loss. It is no error here, because the job must not be repeated.
+                guard.release().await;
+            }
+            result
         }
-        result
     }
 
     /// Waits for the job's lock. `None` means that the job is done.
@@ -167,18 +173,21 @@ impl Once {
     /// # Cancel safety
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
-    pub async fn acquire(&self) -> Result<Option<(Guard, Mark)>, Error> {
-        let job = self.lock_with_defaults();
-        let spec = job.spec()?;
-        let start = JobStart::new(&job.client.nodes, &spec.resources);
-        let mut mark = Mark::new(&job, &self.schedule)?;
-        let call = job.retry(mark.retry).waiter(spec);
-        let Some(guard) = acquire_unless_done(&call, &mark).await? else {
-            start.report(JobOutcome::Skipped);
-            return Ok(None);
-        };
-        mark.start = Some(Arc::new(start));
-        Ok(Some((guard, mark)))
+    pub fn acquire(&self) -> impl Future<Output = Result<Option<(Guard, Mark)>, Error>> + use<> {
+        let this = self.clone();
+        async move {
+            let job = this.lock_with_defaults();
+            let spec = job.spec()?;
+            let start = JobStart::new(&job.client.nodes, &spec.resources);
+            let mut mark = Mark::new(&job, &this.schedule)?;
+            let call = job.retry(mark.retry).waiter(spec);
+            let Some(guard) = acquire_unless_done(&call, &mark).await? else {
+                start.report(JobOutcome::Skipped);
+                return Ok(None);
+            };
+            mark.start = Some(Arc::new(start));
+            Ok(Some((guard, mark)))
+        }
     }
 
     /// Whether the nodes have the mark that the job is done. To decide whether to run the job, use
@@ -192,10 +201,13 @@ impl Once {
     /// # Cancel safety
     ///
     /// Dropping the future changes nothing.
-    pub async fn is_done(&self) -> Result<bool, Error> {
-        let job = self.lock_with_defaults();
-        let call = job.waiter(job.spec()?);
-        Mark::new(&job, &self.schedule)?.read(&call).await
+    pub fn is_done(&self) -> impl Future<Output = Result<bool, Error>> + use<> {
+        let this = self.clone();
+        async move {
+            let job = this.lock_with_defaults();
+            let call = job.waiter(job.spec()?);
+            Mark::new(&job, &this.schedule)?.read(&call).await
+        }
     }
 
     /// Sets the mark if the job is done, and returns the result of `run`. Public only for the

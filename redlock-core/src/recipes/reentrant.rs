@@ -22,10 +22,10 @@ use crate::{
 
 /// An owner that can acquire its lock again while it holds it. Created by [`Lock::reentrant`].
 ///
-/// The owner is this value and its clones, not a task or thread. Each call of [`lock`](Self::lock)
-/// returns another guard, and the last guard releases the lock.
+/// The owner is this value and its clones, not a task or thread. Each
+/// [`acquire`](Self::acquire) returns another guard, and the last guard releases the lock.
 ///
-/// If the lock is lost, `lock` returns [`Error::Lost`] until all guards are dropped, because their
+/// If the lock is lost, `acquire` returns [`Error::Lost`] until all guards are dropped, because their
 /// tasks may still rely on it.
 #[derive(Clone, derive_more::Debug)]
 pub struct Reentrant {
@@ -49,7 +49,7 @@ struct OwnerState {
     held: Weak<Guard>,
     /// The wait for the lock, if one is running. Other calls join it.
     acquiring: Joinable<Arc<Guard>>,
-    /// The `try_lock` attempt in progress, if any. Other calls join it.
+    /// The `try_acquire` attempt in progress, if any. Other calls join it.
     trying: Joinable<Option<Arc<Guard>>>,
     /// Dropped when the owner has acquired the lock.
     acquired: DropSignal,
@@ -85,7 +85,11 @@ impl Reentrant {
     ///
     /// If all calls that wait are dropped, whatever they have acquired is released in the
     /// background.
-    pub async fn lock(&self) -> Result<ReentrantGuard, Error> {
+    pub fn acquire(&self) -> impl Future<Output = Result<ReentrantGuard, Error>> + use<> {
+        self.clone().enter()
+    }
+
+    async fn enter(self) -> Result<ReentrantGuard, Error> {
         let nodes = &self.lock.client.nodes;
         let timeout = self
             .lock
@@ -101,7 +105,7 @@ impl Reentrant {
                     return Ok(ReentrantGuard { shared });
                 }
                 let acquired = state.acquired.subscribe();
-                let acquiring = join(&mut state.acquiring, || self.acquire(deadline));
+                let acquiring = join(&mut state.acquiring, || self.start_wait(deadline));
                 (acquiring, acquired)
             };
             let timed_out = async {
@@ -123,7 +127,7 @@ impl Reentrant {
                         return Ok(ReentrantGuard { shared: result? });
                     }
                 }
-                // Another call, such as `try_lock`, has acquired the lock for this owner.
+                // Another call, such as `try_acquire`, has acquired the lock for this owner.
                 _ = acquired.fuse() => {}
                 // The shared wait may continue for other calls.
                 timeout = timed_out.fuse() => {
@@ -140,7 +144,7 @@ impl Reentrant {
     }
 
     /// Starts the wait that all calls of this owner share.
-    fn acquire(&self, deadline: Option<Moment>) -> Call<Arc<Guard>> {
+    fn start_wait(&self, deadline: Option<Moment>) -> Call<Arc<Guard>> {
         let mut lock = self.lock.clone();
         if let Some(deadline) = deadline {
             lock = lock.timeout(deadline.since(self.lock.runtime().now()));
@@ -160,7 +164,13 @@ impl Reentrant {
     /// # Cancel safety
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
-    pub async fn try_lock(&self) -> Result<Option<ReentrantGuard>, Error> {
+    pub fn try_acquire(
+        &self,
+    ) -> impl Future<Output = Result<Option<ReentrantGuard>, Error>> + use<> {
+        self.clone().try_enter()
+    }
+
+    async fn try_enter(self) -> Result<Option<ReentrantGuard>, Error> {
         let attempt = {
             let mut state = locked(&self.state);
             if let Some(shared) = state.held.upgrade() {

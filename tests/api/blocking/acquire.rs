@@ -11,18 +11,18 @@ fn only_one_client_holds_the_lock() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let lock = redlock.options("r").ttl(LONG);
-    let guard = lock.lock().unwrap();
+    let guard = lock.acquire().unwrap();
     assert!(guard.is_valid());
     assert!(guard.remaining() <= LONG);
     assert_eq!((guard.spare_nodes(), nodes.count_keys("r")), (1, 3));
     // The held resource cannot be locked again, but other resources can.
     for lock in [lock.clone(), redlock.options("r")] {
-        assert!(lock.try_lock().unwrap().is_none());
+        assert!(lock.try_acquire().unwrap().is_none());
     }
     let other = redlock
         .options("other")
         .ttl(LONG)
-        .try_lock()
+        .try_acquire()
         .unwrap()
         .unwrap();
     assert_ne!(other.lease().token(), guard.lease().token());
@@ -35,9 +35,9 @@ fn only_one_client_holds_the_lock() {
 fn a_waiter_acquires_the_lock_after_the_release() {
     let redlock = Nodes::new().redlock();
     let lock = redlock.options("r").ttl(LONG);
-    let guard = lock.lock().unwrap();
+    let guard = lock.acquire().unwrap();
     release_later(guard, 50 * MS);
-    let guard = lock.lock().unwrap();
+    let guard = lock.acquire().unwrap();
     assert!(guard.is_valid());
     guard.release().unwrap();
 }
@@ -46,8 +46,8 @@ fn a_waiter_acquires_the_lock_after_the_release() {
 fn a_timeout_limits_the_wait() {
     let redlock = Nodes::new().redlock();
     let lock = redlock.options("r").ttl(LONG);
-    let guard = lock.lock().unwrap();
-    let error = lock.clone().timeout(50 * MS).lock().unwrap_err();
+    let guard = lock.acquire().unwrap();
+    let error = lock.clone().timeout(50 * MS).acquire().unwrap_err();
     let Error::TimedOut { timeout, last, .. } = &error else {
         panic!("{error}")
     };
@@ -58,7 +58,7 @@ fn a_timeout_limits_the_wait() {
     assert!(
         lock.clone()
             .timeout(LONG)
-            .lock()
+            .acquire()
             .unwrap()
             .release()
             .unwrap()
@@ -71,10 +71,10 @@ fn an_outage_is_reported_as_unavailable() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let retry = Retry::fixed(MS).attempts(2).unwrap();
-    let guard = redlock.options("r").lock().unwrap();
+    let guard = redlock.options("r").acquire().unwrap();
     nodes.node(0).crash();
     nodes.node(1).crash();
-    let error = redlock.options("other").retry(retry).lock().unwrap_err();
+    let error = redlock.options("other").retry(retry).acquire().unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     assert!(error.to_string().contains("a unreachable"), "{error}");
     nodes.node(0).restart();
@@ -95,15 +95,15 @@ fn invalid_settings_are_rejected_before_any_request() {
         lock.clone().hold_at_least(3 * SECOND),
     ] {
         for error in [
-            lock.try_lock().unwrap_err(),
-            lock.lock().unwrap_err(),
-            lock.clone().timeout(SECOND).lock().unwrap_err(),
+            lock.try_acquire().unwrap_err(),
+            lock.acquire().unwrap_err(),
+            lock.clone().timeout(SECOND).acquire().unwrap_err(),
             lock.run(|_| ()).unwrap_err(),
         ] {
             assert!(matches!(error, Error::Config(_)), "{error}");
         }
     }
-    let error = redlock.options("").try_lock().unwrap_err();
+    let error = redlock.options("").try_acquire().unwrap_err();
     assert!(matches!(error, Error::Config(_)), "{error}");
     assert_eq!(nodes.count_calls(), 0);
 }
@@ -113,10 +113,10 @@ fn the_caller_can_set_the_token() {
     let redlock = Nodes::new().redlock();
     let token = Token::from_bytes(*b"0123456789abcdef-order-42").unwrap();
     let lock = redlock.options("r").ttl(LONG);
-    let guard = lock.try_lock_as(token.clone()).unwrap().unwrap();
+    let guard = lock.try_acquire_as(token.clone()).unwrap().unwrap();
     assert_eq!(guard.lease().token(), &token);
     let other = Token::from_bytes(*b"0123456789abcdef-order-43").unwrap();
-    assert!(lock.try_lock_as(other).unwrap().is_none());
+    assert!(lock.try_acquire_as(other).unwrap().is_none());
     assert!(guard.release().unwrap().is_released());
 }
 

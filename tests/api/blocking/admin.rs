@@ -17,7 +17,7 @@ fn inspect_returns_the_holder() {
         .options("r")
         .ttl(LONG)
         .owner("host-1/nightly")
-        .lock()
+        .acquire()
         .unwrap();
     assert_eq!(guard.owner(), Some("host-1/nightly"));
     let status = redlock.inspect("r").unwrap();
@@ -32,7 +32,7 @@ fn inspect_returns_the_holder() {
         .options("r")
         .owner("host-2")
         .reentrant()
-        .lock()
+        .acquire()
         .unwrap();
     assert_eq!(nested.owner(), Some("host-2"));
     nested.release().unwrap();
@@ -50,7 +50,7 @@ fn invalid_names_are_rejected() {
         redlock
             .options("r")
             .owner("two words")
-            .try_lock()
+            .try_acquire()
             .unwrap_err(),
     );
     let error = redlock.reset_all("").unwrap_err();
@@ -62,7 +62,7 @@ fn invalid_names_are_rejected() {
 fn a_reset_ends_the_lock() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
-    let mut guard = redlock.options("r").ttl(LONG).lock().unwrap();
+    let mut guard = redlock.options("r").ttl(LONG).acquire().unwrap();
     assert!(redlock.flush(LONG).unwrap());
     let reset = redlock.reset("r").unwrap();
     assert_eq!((reset.removed(), reset.is_complete()), (3, true));
@@ -114,9 +114,9 @@ fn thirty_orders(redlock: &Redlock) -> Vec<Guard> {
             .options(format!("order:{number}"))
             .ttl(LONG)
             .owner("stock");
-        guards.push(lock.lock().unwrap());
+        guards.push(lock.acquire().unwrap());
     }
-    guards.push(redlock.options("other").ttl(LONG).lock().unwrap());
+    guards.push(redlock.options("other").ttl(LONG).acquire().unwrap());
     assert!(redlock.flush(LONG).unwrap());
     guards
 }

@@ -14,7 +14,7 @@ fn an_extension_never_shortens_the_lock() {
         .options("r")
         .ttl(LONG)
         .renewal(Renewal::off())
-        .lock()
+        .acquire()
         .unwrap();
     guard.extend(2 * LONG).unwrap();
     assert!(guard.remaining() > LONG);
@@ -38,7 +38,7 @@ fn renewal_keeps_the_lock_beyond_its_ttl() {
         .options("r")
         .ttl(LONG)
         .renewal(Renewal::every(20 * MS));
-    let guard = lock.lock().unwrap();
+    let guard = lock.acquire().unwrap();
     let first_end = guard.lease().until();
     // The lock is renewed in the background.
     while nodes.all().any(|node| node.calls().extend < 3) {
@@ -60,7 +60,7 @@ fn a_loss_is_reported_with_its_reason() {
         .options("r")
         .ttl(LONG)
         .renewal(Renewal::every(20 * MS));
-    let guard = lock.lock().unwrap();
+    let guard = lock.acquire().unwrap();
     assert_eq!(
         (guard.loss().reason(), guard.lost(MS).unwrap()),
         (None, None)
@@ -93,7 +93,7 @@ fn a_lock_without_renewal_expires() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let lock = redlock.options("r").ttl(200 * MS).renewal(Renewal::off());
-    let mut guard = lock.lock().unwrap();
+    let mut guard = lock.acquire().unwrap();
     assert_eq!(guard.lost(LONG).unwrap(), Some(LossReason::Expired));
     assert!(guard.remaining().is_zero());
     assert!(!guard.loss().is_valid() && guard.loss().remaining().is_zero());
@@ -106,7 +106,12 @@ fn a_lock_without_renewal_expires() {
     );
     // Another client acquires the lock, perhaps before the old key has expired on the last node.
     // Dropping the old guard must not remove any new key.
-    let next = redlock.options("r").ttl(LONG).timeout(LONG).lock().unwrap();
+    let next = redlock
+        .options("r")
+        .ttl(LONG)
+        .timeout(LONG)
+        .acquire()
+        .unwrap();
     assert!(redlock.flush(LONG).unwrap());
     let token = next.lease().token().clone();
     let votes = || {
@@ -128,7 +133,7 @@ fn a_renewed_lock_ends_at_its_maximum_hold_time() {
         .options("r")
         .ttl(2 * SECOND)
         .renewal(Renewal::every(100 * MS));
-    let guard = lock.max_hold(2200 * MS).lock().unwrap();
+    let guard = lock.max_hold(2200 * MS).acquire().unwrap();
     let reason = guard.lost(LONG).unwrap();
     assert_eq!(reason, Some(LossReason::HeldTooLong));
 }
@@ -139,13 +144,13 @@ fn a_released_lock_is_kept_for_its_minimum_hold_time() {
     let redlock = nodes.redlock();
     let start = Instant::now();
     let lock = redlock.options("short").ttl(LONG).hold_at_least(200 * MS);
-    lock.lock().unwrap().release().unwrap();
+    lock.acquire().unwrap().release().unwrap();
     nodes.wait_until_gone("short");
     assert!(start.elapsed() >= 200 * MS, "{:?}", start.elapsed());
 
     let lock = redlock.options("r").ttl(2 * LONG).hold_at_least(LONG);
-    let outcome = lock.lock().unwrap().release().unwrap().outcome();
+    let outcome = lock.acquire().unwrap().release().unwrap().outcome();
     assert_eq!((outcome, nodes.count_keys("r")), (ReleaseOutcome::Kept, 3));
-    assert!(redlock.options("r").try_lock().unwrap().is_none());
+    assert!(redlock.options("r").try_acquire().unwrap().is_none());
     let _ = redlock.reset("r").unwrap();
 }

@@ -18,13 +18,13 @@ fn resources_are_locked_and_released_together() {
     let mut guard = redlock
         .options_all(["b", "a", "b"])
         .ttl(LONG)
-        .lock()
+        .acquire()
         .unwrap();
     assert_eq!(names(guard.resources()), ["a", "b"]);
     assert_eq!((nodes.count_keys("a"), nodes.count_keys("b")), (3, 3));
     // A client that needs one of the held resources acquires nothing.
     for other in [redlock.options("b"), redlock.options_all(["b", "c"])] {
-        assert!(other.try_lock().unwrap().is_none());
+        assert!(other.try_acquire().unwrap().is_none());
     }
     assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("c"), 0);
@@ -42,7 +42,7 @@ fn resources_are_locked_and_released_together() {
     let guard = redlock.adopt(&lease).unwrap();
     assert!(guard.release().unwrap().is_released());
     assert_eq!((nodes.count_keys("a"), nodes.count_keys("b")), (0, 0));
-    let error = redlock.options_all([""; 0]).try_lock().unwrap_err();
+    let error = redlock.options_all([""; 0]).try_acquire().unwrap_err();
     assert!(matches!(error, Error::Config(_)), "{error}");
 }
 
@@ -51,8 +51,8 @@ fn a_lock_on_several_resources_can_be_reentrant() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let owner = redlock.options_all(["a", "b"]).ttl(LONG).reentrant();
-    let outer = owner.lock().unwrap();
-    let inner = owner.lock().unwrap();
+    let outer = owner.acquire().unwrap();
+    let inner = owner.acquire().unwrap();
     assert_eq!(
         (names(outer.resources()), names(inner.resources())),
         (vec!["a", "b"], vec!["a", "b"])

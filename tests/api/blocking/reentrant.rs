@@ -9,9 +9,9 @@ fn the_last_guard_releases_the_lock() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let owner = redlock.options("r").ttl(LONG).reentrant();
-    let outer = owner.lock().unwrap();
-    let mut inner = owner.try_lock().unwrap().unwrap();
-    let innermost = owner.lock().unwrap();
+    let outer = owner.acquire().unwrap();
+    let mut inner = owner.try_acquire().unwrap().unwrap();
+    let innermost = owner.acquire().unwrap();
     assert_eq!(
         (outer.depth(), inner.lease().token()),
         (3, outer.lease().token())
@@ -27,8 +27,8 @@ fn the_last_guard_releases_the_lock() {
     assert!(inner.release().unwrap().unwrap().is_released());
     assert_eq!(nodes.count_keys("r"), 0);
 
-    let outer = owner.lock().unwrap();
-    let inner = owner.lock().unwrap();
+    let outer = owner.acquire().unwrap();
+    let inner = owner.acquire().unwrap();
     drop((outer, inner));
     assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("r"), 0);
@@ -42,9 +42,9 @@ fn a_lost_lock_cannot_be_entered_again() {
         .ttl(200 * MS)
         .renewal(Renewal::off())
         .reentrant();
-    let old = owner.lock().unwrap();
+    let old = owner.acquire().unwrap();
     assert_eq!(old.lost(LONG).unwrap(), Some(LossReason::Expired));
-    let error = owner.lock().unwrap_err();
+    let error = owner.acquire().unwrap_err();
     assert!(
         matches!(
             error,
@@ -57,7 +57,7 @@ fn a_lost_lock_cannot_be_entered_again() {
     );
     let token = old.lease().token().clone();
     drop(old);
-    let next = owner.lock().unwrap();
+    let next = owner.acquire().unwrap();
     assert_ne!(next.lease().token(), &token);
     next.release().unwrap();
 }
@@ -68,13 +68,13 @@ fn two_owners_exclude_each_other() {
     let lock = redlock.options("r").ttl(LONG);
     let first = lock.reentrant();
     let second = lock.reentrant();
-    let guard = first.lock().unwrap();
-    assert!(second.try_lock().unwrap().is_none());
-    assert!(lock.try_lock().unwrap().is_none());
+    let guard = first.acquire().unwrap();
+    assert!(second.try_acquire().unwrap().is_none());
+    assert!(lock.try_acquire().unwrap().is_none());
     assert!(guard.release().unwrap().unwrap().is_released());
     assert!(
         second
-            .try_lock()
+            .try_acquire()
             .unwrap()
             .unwrap()
             .release()

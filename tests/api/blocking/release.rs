@@ -11,10 +11,10 @@ fn dropping_the_guard_releases_the_lock() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let lock = redlock.options("r").ttl(LONG);
-    drop(lock.lock().unwrap());
+    drop(lock.acquire().unwrap());
     assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("r"), 0);
-    assert!(lock.try_lock().unwrap().is_some());
+    assert!(lock.try_acquire().unwrap().is_some());
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn run_returns_an_error_if_the_lock_expires() {
     assert!(
         lock.clone()
             .timeout(LONG)
-            .lock()
+            .acquire()
             .unwrap()
             .release()
             .unwrap()
@@ -64,7 +64,7 @@ fn run_returns_an_error_if_the_lock_expires() {
 #[test]
 fn the_body_does_not_run_without_the_lock() {
     let redlock = Nodes::new().redlock();
-    let guard = redlock.options("r").ttl(LONG).lock().unwrap();
+    let guard = redlock.options("r").ttl(LONG).acquire().unwrap();
     let lock = redlock.options("r").timeout(20 * MS);
     let error = lock
         .run(|_| -> Result<(), Error> { panic!("without the lock") })
@@ -80,7 +80,7 @@ fn the_body_does_not_run_without_the_lock() {
 fn a_lease_can_be_adopted() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
-    let guard = redlock.options("r").ttl(LONG).lock().unwrap();
+    let guard = redlock.options("r").ttl(LONG).acquire().unwrap();
     let lease = guard.into_lease();
     assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("r"), 3, "into_lease releases nothing");
@@ -112,13 +112,18 @@ fn releasing_an_expired_lock_reports_it() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let lock = redlock.options("r").ttl(200 * MS).renewal(Renewal::off());
-    let guard = lock.lock().unwrap();
+    let guard = lock.acquire().unwrap();
     thread::sleep(300 * MS);
     assert_eq!(guard.release().unwrap().outcome(), ReleaseOutcome::Expired);
 
-    let guard = lock.clone().timeout(LONG).lock().unwrap();
+    let guard = lock.clone().timeout(LONG).acquire().unwrap();
     thread::sleep(300 * MS);
-    let next = redlock.options("r").ttl(LONG).timeout(LONG).lock().unwrap();
+    let next = redlock
+        .options("r")
+        .ttl(LONG)
+        .timeout(LONG)
+        .acquire()
+        .unwrap();
     assert_eq!(
         guard.release().unwrap().outcome(),
         ReleaseOutcome::TakenByAnother

@@ -77,7 +77,7 @@ fn while_held_reports_a_loss_before_and_during_the_body() {
     let guard = blocking(&nodes)
         .options("r")
         .renewal(Renewal::every(10 * MS))
-        .lock()
+        .acquire()
         .unwrap();
     assert_eq!(guard.while_held(|| 7).unwrap(), 7);
     let lose = || {
@@ -116,8 +116,8 @@ fn a_panic_releases_the_lock() {
     assert_eq!(nodes.count_keys("r"), 0);
     let owner = lock.reentrant();
     let nested = AssertUnwindSafe(|| {
-        let _outer = owner.lock().unwrap();
-        let _inner = owner.lock().unwrap();
+        let _outer = owner.acquire().unwrap();
+        let _inner = owner.acquire().unwrap();
         panic!("in a nested lock")
     });
     catch_unwind(nested).unwrap_err();
@@ -139,14 +139,14 @@ fn blocking_calls_inside_an_async_runtime_return_an_error() {
         .collect();
     let calls = nodes.count_calls();
     on_tokio(|| {
-        refused(lock.try_lock().unwrap_err());
-        refused(lock.lock().unwrap_err());
-        refused(lock.clone().timeout(SECOND).lock().unwrap_err());
+        refused(lock.try_acquire().unwrap_err());
+        refused(lock.acquire().unwrap_err());
+        refused(lock.clone().timeout(SECOND).acquire().unwrap_err());
         refused(
             lock.run(|_| -> Result<(), Error> { panic!("without the lock") })
                 .unwrap_err(),
         );
-        refused(lock.reentrant().lock().unwrap_err());
+        refused(lock.reentrant().acquire().unwrap_err());
         refused(redlock.flush(SECOND).unwrap_err());
         let lease = guards[0].lease();
         refused(redlock.adopt(&lease).unwrap_err());
@@ -204,13 +204,13 @@ fn a_redlock_can_be_created_and_dropped_inside_an_async_runtime() {
     let guard = first
         .options("r")
         .renewal(Renewal::every(50 * MS))
-        .lock()
+        .acquire()
         .unwrap();
     while nodes.node(0).calls().extend == 0 {
         guard.check().unwrap();
         thread::sleep(MS);
     }
-    assert!(second.lock().unwrap().release().unwrap().is_released());
+    assert!(second.acquire().unwrap().release().unwrap().is_released());
 }
 
 /// This blocks the executor, but does not deadlock.
@@ -220,7 +220,7 @@ fn blocking_calls_work_on_other_executors() {
     let redlock = blocking(&nodes);
     let lock = redlock.options("r").renewal(Renewal::every(10 * MS));
     futures::executor::block_on(async {
-        let guard = lock.clone().timeout(LONG).lock().unwrap();
+        let guard = lock.clone().timeout(LONG).acquire().unwrap();
         assert_eq!(guard.lost(50 * MS).unwrap(), None);
         assert!(guard.release().unwrap().is_released());
     });
@@ -288,7 +288,7 @@ fn threads_of_one_reentrant_owner_share_the_lock() {
     thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {
-                let guard = owner.lock().unwrap();
+                let guard = owner.acquire().unwrap();
                 all_hold_the_lock.wait();
                 assert_eq!(guard.lease().ttl().get(), LONG);
                 drop(guard);
@@ -349,7 +349,7 @@ fn dropping_a_guard_inside_an_async_runtime_does_not_wait() {
         let redlock = Redlock::new(builder).unwrap();
         let guard = redlock.lock(format!("r{number}")).unwrap();
         let owner = redlock.options(format!("nested{number}")).reentrant();
-        (guard, owner.lock().unwrap())
+        (guard, owner.acquire().unwrap())
     };
     let guards: Vec<_> = (0..20).map(hold).collect();
     nodes.all().for_each(MemoryNode::hang);

@@ -24,8 +24,8 @@ async fn a_holder_keeps_its_fence() {
     guard.release().await;
 
     let owner = lock.reentrant();
-    let outer = owner.lock().await.unwrap();
-    let inner = owner.lock().await.unwrap();
+    let outer = owner.acquire().await.unwrap();
+    let inner = owner.acquire().await.unwrap();
     assert!(outer.lease().fence() > Some(fence));
     assert_eq!(outer.lease().fence(), inner.lease().fence());
     drop((outer, inner));
@@ -43,14 +43,14 @@ fn blocking_guards_have_fences() {
     let builder = Redlock::builder().nodes(MemoryNode::cluster(3));
     let redlock = blocking::Redlock::new(builder).unwrap();
     let lock = redlock.options("r").fenced();
-    let first = lock.lock().unwrap();
+    let first = lock.acquire().unwrap();
     let fence = first.fence();
     assert_eq!(first.lease().fence(), Some(fence));
     first.release().unwrap();
 
     let owner = lock.reentrant();
-    let outer = owner.lock().unwrap();
-    let inner = owner.lock().unwrap();
+    let outer = owner.acquire().unwrap();
+    let inner = owner.acquire().unwrap();
     assert!(outer.lease().fence() > Some(fence));
     assert_eq!(
         outer.lease().fence(),

@@ -346,7 +346,7 @@ async fn invalid_resources_are_rejected_before_any_request() {
         let errors = [
             lock.try_acquire().await.unwrap_err(),
             lock.clone().timeout(SECOND).await.unwrap_err(),
-            lock.reentrant().lock().await.unwrap_err(),
+            lock.reentrant().acquire().await.unwrap_err(),
         ];
         let [
             Error::Config(error),

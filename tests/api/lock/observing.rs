@@ -348,9 +348,9 @@ async fn a_reentrant_lock_is_reported_once() {
     let nodes = Nodes::new(3);
     let (redlock, log) = observed(&nodes, Renewal::off());
     let owner = redlock.lock("r").reentrant();
-    let first = owner.lock().await.unwrap();
-    let second = owner.try_lock().await.unwrap().unwrap();
-    let third = owner.lock().await.unwrap();
+    let first = owner.acquire().await.unwrap();
+    let second = owner.try_acquire().await.unwrap().unwrap();
+    let third = owner.acquire().await.unwrap();
     assert_eq!(log.count("acquired"), 1);
     assert_eq!(log.count("gave up"), 0);
     drop((first, second));

@@ -257,13 +257,13 @@ async fn a_reentrant_owner_does_not_wait_in_the_queue() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let owner = redlock.lock("r").reentrant();
-    let outer = owner.lock().await.unwrap();
+    let outer = owner.acquire().await.unwrap();
     let other = tokio::spawn({
         let redlock = redlock.clone();
         async move { redlock.lock("r").timeout(900 * MS).await }
     });
     sleep(MS).await;
-    let inner = owner.lock().now_or_never().unwrap().unwrap();
+    let inner = owner.acquire().now_or_never().unwrap().unwrap();
     assert_eq!(inner.depth(), 2);
     drop(outer);
     assert!(other.now_or_never().is_none());
@@ -279,7 +279,7 @@ async fn tasks_of_one_reentrant_owner_wait_together() {
     let tasks: Vec<_> = (0..5)
         .map(|_| {
             let owner = owner.clone();
-            tokio::spawn(async move { owner.lock().await.unwrap() })
+            tokio::spawn(async move { owner.acquire().await.unwrap() })
         })
         .collect();
     let last = tokio::spawn({

@@ -151,8 +151,8 @@ fn a_refused_attempt_is_released_in_the_background_when_its_runtime_ends() {
 fn a_joined_attempt_continues_when_its_first_runtime_ends() {
     let setup = TwoRuntimes::new();
     let owner = setup.redlock.lock("r").reentrant();
-    let mut first_call = Box::pin(owner.lock());
-    let mut second_call = Box::pin(owner.lock());
+    let mut first_call = Box::pin(owner.acquire());
+    let mut second_call = Box::pin(owner.acquire());
     let unblock = setup.block(RequestKind::Acquire);
     begin(&setup.second, &mut first_call);
     begin(&setup.first, &mut second_call);

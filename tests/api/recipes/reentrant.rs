@@ -12,9 +12,9 @@ async fn nested_guards_send_no_requests() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let owner = redlock.lock("r").reentrant();
-    let outer = owner.lock().await.unwrap();
-    let inner = owner.try_lock().await.unwrap().unwrap();
-    let innermost = owner.lock().await.unwrap();
+    let outer = owner.acquire().await.unwrap();
+    let inner = owner.try_acquire().await.unwrap().unwrap();
+    let innermost = owner.acquire().await.unwrap();
     assert_eq!((outer.depth(), outer.token()), (3, innermost.token()));
     for node in 0..3 {
         assert_eq!(nodes.memory(node).calls().acquire, 1);
@@ -37,7 +37,10 @@ async fn dropping_the_last_guard_releases_the_lock() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let owner = redlock.lock("r").reentrant();
-    let guards = [owner.lock().await.unwrap(), owner.lock().await.unwrap()];
+    let guards = [
+        owner.acquire().await.unwrap(),
+        owner.acquire().await.unwrap(),
+    ];
     drop(owner);
     assert!(guards[0].is_valid());
     drop(guards);
@@ -51,12 +54,12 @@ async fn owners_and_plain_locks_exclude_each_other() {
     let lock = redlock.lock("r");
     let first = lock.reentrant();
     let second = lock.reentrant();
-    let guard = first.lock().await.unwrap();
-    assert!(second.try_lock().await.unwrap().is_none());
+    let guard = first.acquire().await.unwrap();
+    assert!(second.try_acquire().await.unwrap().is_none());
     assert!(lock.try_acquire().await.unwrap().is_none());
     assert!(guard.release().await.unwrap().is_released());
-    let guard = second.try_lock().await.unwrap().unwrap();
-    assert!(first.try_lock().await.unwrap().is_none());
+    let guard = second.try_acquire().await.unwrap().unwrap();
+    assert!(first.try_acquire().await.unwrap().is_none());
     guard.release().await;
 }
 
@@ -65,11 +68,11 @@ async fn a_lost_lock_cannot_be_entered_again_and_the_next_one_has_a_new_token() 
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let owner = redlock.lock("r").reentrant();
-    let outer = owner.lock().await.unwrap();
+    let outer = owner.acquire().await.unwrap();
     let token = outer.token().clone();
     sleep(VALIDITY).await;
     for _ in 0..2 {
-        let lost = owner.lock().await.unwrap_err();
+        let lost = owner.acquire().await.unwrap_err();
         assert!(
             matches!(
                 lost,
@@ -88,7 +91,7 @@ async fn a_lost_lock_cannot_be_entered_again_and_the_next_one_has_a_new_token() 
         "no request must be sent"
     );
     drop(outer);
-    let next = owner.lock().await.unwrap();
+    let next = owner.acquire().await.unwrap();
     assert!(next.is_valid());
     assert_ne!(next.token(), &token);
     next.release().await;
@@ -105,7 +108,7 @@ async fn concurrent_calls_share_one_attempt() {
     }
     let tasks = (0..20).map(|_| {
         let owner = owner.clone();
-        tokio::spawn(async move { owner.lock().await.unwrap() })
+        tokio::spawn(async move { owner.acquire().await.unwrap() })
     });
     let guards: Vec<_> = join_all(tasks)
         .await
@@ -131,7 +134,7 @@ async fn concurrent_calls_fail_together_and_then_retry_separately() {
     // An attempt takes as long as the node timeout. Twenty calls must not take twenty times as
     // long.
     let start = tokio::time::Instant::now();
-    let failed = join_all((0..20).map(|_| owner.try_lock())).await;
+    let failed = join_all((0..20).map(|_| owner.try_acquire())).await;
     assert!(
         failed
             .iter()
@@ -142,7 +145,7 @@ async fn concurrent_calls_fail_together_and_then_retry_separately() {
     nodes.memory(0).resume();
     nodes.memory(1).resume();
     let before = nodes.memory(2).calls().acquire;
-    let failed = join!(owner.try_lock(), owner.try_lock());
+    let failed = join!(owner.try_acquire(), owner.try_acquire());
     assert!(matches!(failed, (Ok(None), Ok(None))));
     assert!(nodes.memory(2).calls().acquire >= before + 2);
 }
@@ -156,11 +159,11 @@ async fn a_failed_attempt_is_not_joined_while_another_call_has_not_seen_the_resu
     for node in 0..3 {
         nodes.script(node, RequestKind::Acquire, Fault::DelayReply(10 * MS));
     }
-    let mut idle = Box::pin(owner.try_lock());
+    let mut idle = Box::pin(owner.try_acquire());
     assert!((&mut idle).now_or_never().is_none());
-    assert!(owner.try_lock().await.unwrap().is_none());
+    assert!(owner.try_acquire().await.unwrap().is_none());
     nodes.vacate([0, 1, 2], "r").await;
-    let guard = owner.try_lock().await.unwrap().unwrap();
+    let guard = owner.try_acquire().await.unwrap().unwrap();
     // By now, this owner has the lock.
     assert_eq!(idle.await.unwrap().unwrap().token(), guard.token());
     guard.release().await;
@@ -177,7 +180,7 @@ async fn a_timeout_of_zero_leaves_time_for_one_attempt() {
         .lock("r")
         .timeout(std::time::Duration::ZERO)
         .reentrant();
-    owner.lock().await.unwrap().release().await;
+    owner.acquire().await.unwrap().release().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -190,12 +193,12 @@ async fn a_joined_attempt_continues_when_its_first_call_is_dropped() {
     }
     let first = {
         let owner = owner.clone();
-        tokio::spawn(async move { owner.lock().await })
+        tokio::spawn(async move { owner.acquire().await })
     };
     sleep(MS).await;
     let second = tokio::spawn({
         let owner = owner.clone();
-        async move { owner.lock().await }
+        async move { owner.acquire().await }
     });
     sleep(MS).await;
     first.abort();
@@ -214,8 +217,8 @@ async fn an_attempt_is_released_when_all_its_calls_are_dropped() {
         nodes.script(node, RequestKind::Acquire, Fault::DelayReply(20 * MS));
     }
     {
-        let one = owner.lock();
-        let two = owner.lock();
+        let one = owner.acquire();
+        let two = owner.acquire();
         let mut both = Box::pin(async { join!(one, two) });
         assert!((&mut both).now_or_never().is_none());
         sleep(5 * MS).await;
@@ -224,7 +227,7 @@ async fn an_attempt_is_released_when_all_its_calls_are_dropped() {
     nodes.assert_clean(&redlock).await;
     assert!(
         owner
-            .lock()
+            .acquire()
             .await
             .unwrap()
             .release()
@@ -244,7 +247,7 @@ async fn a_call_that_joined_an_attempt_has_its_own_timeout() {
         nodes.script(node, RequestKind::Acquire, Fault::DelayReply(40 * MS));
     }
     let start = tokio::time::Instant::now();
-    let failed = join!(owner.lock(), owner.lock());
+    let failed = join!(owner.acquire(), owner.acquire());
     for error in [failed.0.unwrap_err(), failed.1.unwrap_err()] {
         assert!(matches!(error, Error::TimedOut { .. }), "{error}");
         assert!(
@@ -261,16 +264,16 @@ async fn extension_and_renewal_apply_to_all_guards() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let owner = redlock.lock("r").reentrant();
-    let outer = owner.lock().await.unwrap();
-    let mut inner = owner.lock().await.unwrap();
+    let outer = owner.acquire().await.unwrap();
+    let mut inner = owner.acquire().await.unwrap();
     inner.extend(3 * SECOND).await.unwrap();
     drop(inner);
     assert!(outer.remaining() > 2 * SECOND);
     outer.release().await;
 
     let owner = redlock.lock("kept").renewal(Renewal::default()).reentrant();
-    let outer = owner.lock().await.unwrap();
-    let inner = owner.lock().await.unwrap();
+    let outer = owner.acquire().await.unwrap();
+    let inner = owner.acquire().await.unwrap();
     drop(outer);
     sleep(10 * SECOND).await;
     assert!(inner.is_valid());
@@ -283,8 +286,8 @@ async fn concurrent_extensions_both_succeed() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let owner = redlock.lock("r").reentrant();
-    let mut one = owner.lock().await.unwrap();
-    let mut two = owner.lock().await.unwrap();
+    let mut one = owner.acquire().await.unwrap();
+    let mut two = owner.acquire().await.unwrap();
     for node in 0..3 {
         nodes.script(node, RequestKind::Extend, Fault::DelayReply(10 * MS));
     }
@@ -305,8 +308,8 @@ async fn of_two_concurrent_releases_only_one_sends_requests() {
         let nodes = Nodes::new(3);
         let redlock = nodes.redlock();
         let owner = redlock.lock("r").reentrant();
-        let one = owner.lock().await.unwrap();
-        let two = owner.lock().await.unwrap();
+        let one = owner.acquire().await.unwrap();
+        let two = owner.acquire().await.unwrap();
         let released = tokio::join!(tokio::spawn(one.release()), tokio::spawn(two.release()));
         let last = [released.0.unwrap(), released.1.unwrap()]
             .into_iter()

@@ -24,7 +24,7 @@ fn a_lock_is_renewed_while_its_thread_sleeps_and_two_servers_hang() {
     let servers = five();
     let redlock = connect(&servers);
     let lock = redlock.options("r").renewal(Renewal::every(200 * MS));
-    let guard = lock.timeout(LONG).lock().unwrap();
+    let guard = lock.timeout(LONG).acquire().unwrap();
     servers[0].stop();
     servers[1].stop();
     let start = Instant::now();
@@ -99,7 +99,7 @@ fn lock_three_resources(redlock: &blocking::Redlock) -> blocking::Guard {
         .options_all(["a:1", "a:2", "b"])
         .owner("host-1")
         .ttl(10 * LONG);
-    let guard = lock.lock().unwrap();
+    let guard = lock.acquire().unwrap();
     assert!(redlock.flush(LONG).unwrap());
     guard
 }

@@ -318,8 +318,8 @@ impl Holder {
             }
             Usage::Reentrant => {
                 let owner = lock.reentrant();
-                let _outer = owner.lock().await?;
-                let inner = owner.lock().await?;
+                let _outer = owner.acquire().await?;
+                let inner = owner.acquire().await?;
                 self.work(Some(inner.loss())).await;
                 return Ok(());
             }

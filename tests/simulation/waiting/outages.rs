@@ -76,8 +76,8 @@ fn a_timeout_bounds_every_call_to_a_hanging_node() {
     let calls = [
         lock.clone().into_future().map(Result::err).boxed(),
         lock.try_acquire().map(Result::err).boxed(),
-        owner.lock().map(Result::err).boxed(),
-        owner.try_lock().map(Result::err).boxed(),
+        owner.acquire().map(Result::err).boxed(),
+        owner.try_acquire().map(Result::err).boxed(),
         semaphore.acquire().map(Result::err).boxed(),
         semaphore.acquire_many(2).map(Result::err).boxed(),
         semaphore.try_acquire().map(Result::err).boxed(),
