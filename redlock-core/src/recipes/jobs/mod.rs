@@ -1,8 +1,13 @@
+//! Scheduled jobs: one host runs a job under a lock, and sets a [`mark`] so that the others skip it.
+
+mod mark;
+
 use std::{fmt, sync::Arc, time::Duration};
 
 use futures::{FutureExt, select_biased};
 
-use super::mark::{JobStart, Mark, MarkWatch, Schedule};
+pub use self::mark::Mark;
+use self::mark::{JobStart, MarkWatch, Schedule};
 use crate::{
     acquire::Waiter,
     client::{Lock, Redlock, RunOutput},

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use super::permits::{Demand, Permits, only, unless_contended};
+use super::{Demand, Permits, only, unless_contended};
 use crate::{
     acquire::Waiter,
     client::{Lock, Redlock},

@@ -1,3 +1,7 @@
+//! Cached values: one client computes a missing value under a lock, and writes it to the [`store`].
+
+mod store;
+
 use std::{
     mem,
     sync::{Arc, Mutex},
@@ -7,7 +11,7 @@ use std::{
 use futures::{FutureExt, channel::oneshot, future::select, select_biased};
 use tracing::warn;
 
-use super::cache_store::{Cache, CacheError, CacheValue};
+pub use self::store::{Cache, CacheError, CacheValue};
 use crate::{
     acquire::LockSpec,
     client::{Lock, Redlock},
