@@ -8,10 +8,7 @@ use futures::{
     stream::FuturesUnordered,
 };
 
-use super::{
-    callers::{Callers, Request},
-    read_permits,
-};
+use super::{callers::Callers, read_permits, request::Request};
 use crate::{
     acquire::{ProcessWaiter, Waiter},
     held::Guard,

@@ -6,8 +6,9 @@ use futures::{FutureExt, select_biased};
 
 use super::{
     Demand,
-    callers::{Callers, Request},
+    callers::Callers,
     gate::{Gate, GateState, extend_until_lost},
+    request::Request,
     watch::{FailedRequest, Watch},
 };
 use crate::held::Guard;

@@ -1,0 +1,54 @@
+//! What a caller wants, and which callers can be served together.
+
+use std::sync::Arc;
+
+use super::{Demand, Names};
+use crate::acquire::Waiter;
+
+/// What a caller wants.
+pub(super) struct Request {
+    pub(super) call: Waiter,
+    pub(super) names: Arc<Names>,
+    pub(super) demand: Demand,
+    pub(super) gate_has_queue: bool,
+}
+
+impl Request {
+    /// The number of permits.
+    pub(super) fn size(&self) -> usize {
+        match self.demand {
+            Demand::Any(permits) => permits,
+            Demand::All => self.names.permits.len(),
+        }
+    }
+
+    /// Whether guards that were acquired for one of the two requests suit the other.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        self.demand == other.demand
+            && self.has_permits_of(other)
+            && self.call.spec.has_settings_of(&other.call.spec)
+    }
+
+    /// Whether the caller must be the only one that takes permits while it waits.
+    pub(super) fn closes_gate(&self) -> bool {
+        self.demand != Demand::Any(1)
+    }
+
+    /// Whether the turn at the gate that began with `first` can serve this request.
+    pub(super) fn fits_turn_of(&self, first: &Self) -> bool {
+        (first.closes_gate() || !self.closes_gate()) && self.has_permits_of(first)
+    }
+
+    /// Callers can disagree about the number of permits.
+    pub(super) fn has_permits_of(&self, other: &Self) -> bool {
+        self.names.permits.len() == other.names.permits.len()
+    }
+
+    pub(super) fn has_time_for_an_attempt(&self) -> bool {
+        let nodes = self.call.nodes();
+        let answered_by = || nodes.now().after(nodes.rtt.round_trip() * 2);
+        self.call
+            .deadline()
+            .is_none_or(|deadline| answered_by() < deadline)
+    }
+}
