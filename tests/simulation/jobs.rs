@@ -31,7 +31,7 @@ fn a_host_that_waits_for_periods_still_finds_the_mark_of_a_later_start() {
     let fleet = Fleet::new(1, MS);
     let job = || fleet.process().once_per_tick("report", 10 * SECOND);
     let (early, late) = (job().configure_lock(|lock| lock.timeout(HOUR)), job());
-    // The two starts are in different slots.
+    // The two starts are in different time buckets.
     fleet.sim.advance(4 * SECOND);
     let mut waiting = Box::pin(early.run(async |_| ()));
     fleet.poll_for(MS, &mut waiting);

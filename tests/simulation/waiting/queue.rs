@@ -399,7 +399,7 @@ fn a_waiter_that_is_blocked_by_one_resource_does_not_slow_down_the_other() {
     assert!(turns.len() > 700, "{} turns", turns.len());
 }
 
-/// One caller for each turn at the gate would be about 130 a second.
+/// One caller for each batch at the gate would be about 130 a second.
 #[test]
 #[ignore = "slow"]
 fn a_semaphore_recovers_from_a_burst_while_calls_keep_coming() {

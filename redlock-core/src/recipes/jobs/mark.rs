@@ -48,8 +48,8 @@ pub(super) enum Schedule {
     Tick { tick: String, window: Duration },
     /// By starts that are less than half of this period apart.
     ///
-    /// Time is divided into slots of half a period. Each slot has its own key, with the time of the
-    /// start in its label. So the mark of a run is in the slot of any of its starts, or next to it.
+    /// Each half of a period is a time bucket with its own key, whose label has the time of the
+    /// start. So the mark of a run is in the bucket of any of its starts, or next to it.
     Period(Duration),
 }
 
@@ -126,10 +126,11 @@ impl Mark {
             Schedule::Period(period) => {
                 let now = job.runtime().wall_clock().duration_since(UNIX_EPOCH);
                 let started = now.unwrap_or_default().as_millis();
-                let slot = started / window.as_millis();
-                let slots = [slot, slot.saturating_sub(1), slot + 1];
+                let bucket = started / window.as_millis();
+                let buckets = [bucket, bucket.saturating_sub(1), bucket + 1];
                 let millis = period.as_millis();
-                let names = slots.map(|slot| stem.with_suffix(&format!("period:{millis}:{slot}")));
+                let name = |bucket| stem.with_suffix(&format!("period:{millis}:{bucket}"));
+                let names = buckets.map(name);
                 (names.into(), Some(started), period.saturating_mul(2))
             }
         };

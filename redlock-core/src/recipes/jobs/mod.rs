@@ -155,7 +155,7 @@ impl Once {
             let mut result = None;
             let job = job(guard.lease()).map(|output| result = Some(output.into_result()));
             let held = guard.while_held(job).await;
-            let result = this.finish(&mark, held, result).await;
+            let result = this.mark_if_done(&mark, held, result).await;
             if guard.is_valid() {
                 // The release logs a loss. It is no error here, because the job must not be repeated.
                 guard.release().await;
@@ -221,7 +221,7 @@ impl Once {
     /// `held` is an error if the lock was lost during the job. `result` is `None` if a loss has
     /// stopped the job.
     #[doc(hidden)]
-    pub async fn finish<T, E: From<Error>>(
+    pub async fn mark_if_done<T, E: From<Error>>(
         &self,
         mark: &Mark,
         held: Result<(), Error>,

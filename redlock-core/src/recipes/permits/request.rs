@@ -23,9 +23,9 @@ impl Request {
     }
 
     /// Whether guards that were acquired for one of the two requests suit the other.
-    pub(super) fn is_like(&self, other: &Self) -> bool {
+    pub(super) fn can_use_guards_of(&self, other: &Self) -> bool {
         self.demand == other.demand
-            && self.has_permits_of(other)
+            && self.agrees_on_permit_count(other)
             && self.call.spec.has_settings_of(&other.call.spec)
     }
 
@@ -35,12 +35,12 @@ impl Request {
     }
 
     /// Whether the turn at the gate that began with `first` can serve this request.
-    pub(super) fn fits_turn_of(&self, first: &Self) -> bool {
-        (first.closes_gate() || !self.closes_gate()) && self.has_permits_of(first)
+    pub(super) fn fits_batch_of(&self, first: &Self) -> bool {
+        (first.closes_gate() || !self.closes_gate()) && self.agrees_on_permit_count(first)
     }
 
     /// Callers can disagree about the number of permits.
-    pub(super) fn has_permits_of(&self, other: &Self) -> bool {
+    pub(super) fn agrees_on_permit_count(&self, other: &Self) -> bool {
         self.names.permits.len() == other.names.permits.len()
     }
 

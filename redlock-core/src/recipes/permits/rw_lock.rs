@@ -54,7 +54,8 @@ impl Redlock {
 ///
 /// Writing needs nodes that support [several resources](Redlock::lock_all). The locks of
 /// `rw_lock("prices")` are called `prices#redlocks:{d403}reader:0` and so on. In a Redis Cluster,
-/// the hash tag keeps them in one slot. A name must not contain `{}` there, which disables tags.
+/// the hash tag keeps them in one hash slot. A name must not contain `{}` there, which disables
+/// tags.
 #[derive(Clone, Debug)]
 #[must_use = "this holds nothing until you read or write"]
 pub struct RwLock {

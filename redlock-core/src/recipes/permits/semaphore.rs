@@ -39,11 +39,11 @@ impl Redlock {
 /// locks of the semaphore `render` are called `render#redlocks:{37ec}permit:0` and so on. The hash
 /// tag depends on the name, so a Redis Cluster spreads semaphores over its masters.
 ///
-/// Processes that have to wait line up at one more lock, the gate.
-/// A turn there takes about four round trips, and serves all callers of the process, up to the
-/// number of permits. If several permits are free, a new caller may take all but the last without
-/// lining up. If a waiting process dies, the others wait for about two seconds at most, whatever the
-/// TTL. With distant nodes, they wait longer.
+/// Processes that have to wait queue at one more lock, the gate. Its holder serves all its callers
+/// in one batch, up to the number of permits. A batch takes about four round trips. If several
+/// permits are free, a new caller may take all but the last without queueing. If a waiting process
+/// dies, the others wait for about two seconds at most, whatever the TTL. With distant nodes, they
+/// wait longer.
 ///
 /// All clients should use the same number of permits. If they do not, the largest number applies.
 #[derive(Clone, Debug)]
@@ -135,14 +135,14 @@ impl Semaphore {
             };
             // Observers see one call for each permit.
             let mut first = Some(call);
-            let finish = |guard| {
+            let report = |guard| {
                 let call = match first.take() {
                     Some(call) => call,
                     None => this.begin()?,
                 };
                 call.finish(Ok(guard))
             };
-            guards.into_iter().map(finish).collect()
+            guards.into_iter().map(report).collect()
         }
     }
 

@@ -14,34 +14,34 @@ use super::{
 use crate::held::Guard;
 
 /// Serves the callers until it is dropped.
-pub(super) async fn dispatch(callers: Arc<Callers>) -> Infallible {
+pub(super) async fn serve_callers(callers: Arc<Callers>) -> Infallible {
     loop {
-        let first = callers.first().await;
+        let first = callers.until_any().await;
         if let Err(FailedRequest(request, error)) = serve_next(&callers, &first).await {
-            callers.failed(&error, |other| other.is_like(&request));
+            callers.failed(&error, |other| other.can_use_guards_of(&request));
             first.call.nodes().timer(callers.retry_at()).await;
         }
     }
 }
 
-/// Serves the callers that wait now. If they cannot all have a permit at once, this takes a turn at
-/// the gate.
+/// Serves the callers that wait now. If they cannot all have a permit at once, this acquires the
+/// gate and serves a batch.
 async fn serve_next(callers: &Arc<Callers>, first: &Arc<Request>) -> Result<(), FailedRequest> {
     if !first.closes_gate() {
         let gate = GateState::read(&first.call, &first.names.gate).await;
         let gate = gate.map_err(|error| FailedRequest(Arc::clone(first), error))?;
         let arrivals = callers.arrivals();
         take_free_permits(callers, first, gate, arrivals).await?;
-        if !callers.next_is_among(arrivals) {
+        if !callers.next_is_before(arrivals) {
             return Ok(());
         }
     }
     let gate = Gate::acquire(callers).await;
     let gate = gate.map_err(|error| FailedRequest(Arc::clone(first), error))?;
-    callers.set_blocked();
+    callers.blocked();
     let first = Arc::clone(&gate.first);
     let result = select_biased! {
-        result = take_turn(callers, &first).fuse() => result,
+        result = serve_batch(callers, &first).fuse() => result,
         () = gate.keep(callers).fuse() => Ok(()),
     };
     gate.release().await;
@@ -65,14 +65,14 @@ async fn take_free_permits(
     if gate == GateState::Free {
         // A guess saves the reading while most permits are free. It keeps the order only among
         // callers that can use each other's guards.
-        let alike = next_while(callers, count, |next| next.is_like(first));
+        let alike = next_while(callers, count, |next| next.can_use_guards_of(first));
         let mut guesses = Watch::assuming_free(callers, unused().take(alike.len()));
         guesses.acquire(alike, grant).await?;
     }
-    if gate == GateState::Unknown || !callers.next_is_among(arrivals) {
+    if gate == GateState::Unknown || !callers.next_is_before(arrivals) {
         return Ok(());
     }
-    callers.set_blocked();
+    callers.blocked();
     let left_to_others = match gate {
         GateState::Free => 0,
         GateState::Busy if count > 1 => 1,
@@ -83,21 +83,21 @@ async fn take_free_permits(
     watch.acquire(singles(callers, first, most), grant).await
 }
 
-/// Serves callers while this process holds the gate. A turn is good for as many permits as they
-/// want at its beginning, but not for more than there are.
-async fn take_turn(callers: &Arc<Callers>, first: &Request) -> Result<(), FailedRequest> {
+/// Serves callers while this process holds the gate. A batch has as many permits as they want at
+/// its beginning, but not more than there are.
+async fn serve_batch(callers: &Arc<Callers>, first: &Request) -> Result<(), FailedRequest> {
     let count = first.names.permits.len();
     let wanted: usize = callers.next(count).iter().map(|next| next.size()).sum();
     let mut left = wanted.min(count);
     let mut watch = Watch::all(callers, first);
     while let Some(next) = callers.next(1).pop()
-        && next.fits_turn_of(first)
+        && next.fits_batch_of(first)
         && next.size() <= left
     {
         if next.demand == Demand::Any(1) {
             select_biased! {
                 () = watch.any_free().fuse() => {}
-                () = callers.changed(&next).fuse() => continue,
+                () = callers.until_next_differs(&next).fuse() => continue,
             }
             let requests = singles(callers, first, left);
             let grant = |request: &Request, guard| {
@@ -112,7 +112,7 @@ async fn take_turn(callers: &Arc<Callers>, first: &Request) -> Result<(), Failed
                     callers.grant(&next, guards?);
                 }
                 // A cancelled attempt takes its permit out of the watch.
-                () = callers.changed(&next).fuse() => watch = Watch::all(callers, first),
+                () = callers.until_next_differs(&next).fuse() => watch = Watch::all(callers, first),
             }
         }
     }
@@ -175,7 +175,7 @@ async fn acquire_as_one(callers: &Callers, request: &Arc<Request>) -> Result<Gua
 /// The next requests, as far as each is for one of the permits of `first`.
 fn singles(callers: &Callers, first: &Request, limit: usize) -> Vec<Arc<Request>> {
     next_while(callers, limit, |next| {
-        next.demand == Demand::Any(1) && next.has_permits_of(first)
+        next.demand == Demand::Any(1) && next.agrees_on_permit_count(first)
     })
 }
 

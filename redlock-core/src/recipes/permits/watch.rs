@@ -149,7 +149,7 @@ async fn until_free(
 ) -> (usize, ProcessWaiter) {
     loop {
         if let Some(refusal) = &refusal {
-            callers.set_refused(refusal);
+            callers.refused(refusal);
             permit.pause(refusal).await;
         }
         match permit.probe().await {
