@@ -10,11 +10,12 @@ pub(super) struct Request {
     pub(super) call: Waiter,
     pub(super) names: Arc<Names>,
     pub(super) demand: Demand,
+    /// Whether the user's settings allow a queue on the nodes. The permits never have one.
     pub(super) gate_has_queue: bool,
 }
 
 impl Request {
-    /// The number of permits.
+    /// The number of permits that the caller wants.
     pub(super) fn size(&self) -> usize {
         match self.demand {
             Demand::Any(permits) => permits,
@@ -22,28 +23,33 @@ impl Request {
         }
     }
 
-    /// Whether guards that were acquired for one of the two requests suit the other.
+    /// Whether guards that were acquired for `other` suit this request, and the other way round.
+    /// A guard keeps the settings of its attempt, so these must be equal too.
     pub(super) fn can_use_guards_of(&self, other: &Self) -> bool {
         self.demand == other.demand
             && self.agrees_on_permit_count(other)
             && self.call.spec.has_settings_of(&other.call.spec)
     }
 
-    /// Whether the caller must be the only one that takes permits while it waits.
+    /// Whether the caller must be the only one that takes permits while it waits. Otherwise,
+    /// callers that need only one permit could starve it.
     pub(super) fn closes_gate(&self) -> bool {
         self.demand != Demand::Any(1)
     }
 
-    /// Whether the turn at the gate that began with `first` can serve this request.
+    /// Whether the batch that began with `first` can serve this request. The gate is closed, or
+    /// not, when it is acquired for `first`. A later request cannot close it.
     pub(super) fn fits_batch_of(&self, first: &Self) -> bool {
         (first.closes_gate() || !self.closes_gate()) && self.agrees_on_permit_count(first)
     }
 
-    /// Callers can disagree about the number of permits.
+    /// Whether both callers have created the semaphore with the same number of permits. If not,
+    /// one of them must not get the additional permits of the other.
     pub(super) fn agrees_on_permit_count(&self, other: &Self) -> bool {
         self.names.permits.len() == other.names.permits.len()
     }
 
+    /// Whether two round trips would end before the caller times out.
     pub(super) fn has_time_for_an_attempt(&self) -> bool {
         let nodes = self.call.nodes();
         let answered_by = || nodes.now().after(nodes.rtt.round_trip() * 2);

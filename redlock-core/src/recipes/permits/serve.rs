@@ -6,7 +6,7 @@ use futures::{FutureExt, select_biased};
 
 use super::{
     Demand,
-    callers::Callers,
+    callers::{Callers, Cutoff},
     gate::{Gate, GateState, extend_until_lost},
     request::Request,
     watch::{FailedRequest, Watch},
@@ -27,21 +27,20 @@ pub(super) async fn serve_callers(callers: Arc<Callers>) -> Infallible {
 /// Serves the callers that wait now. If they cannot all have a permit at once, this acquires the
 /// gate and serves a batch.
 async fn serve_next(callers: &Arc<Callers>, first: &Arc<Request>) -> Result<(), FailedRequest> {
+    let failure = |error| FailedRequest(Arc::clone(first), error);
     if !first.closes_gate() {
         let gate = GateState::read(&first.call, &first.names.gate).await;
-        let gate = gate.map_err(|error| FailedRequest(Arc::clone(first), error))?;
-        let arrivals = callers.arrivals();
-        take_free_permits(callers, first, gate, arrivals).await?;
-        if !callers.next_is_before(arrivals) {
+        let gate = gate.map_err(failure)?;
+        let cutoff = callers.cutoff();
+        take_free_permits(callers, first, gate, cutoff).await?;
+        if !callers.next_is_before(cutoff) {
             return Ok(());
         }
     }
-    let gate = Gate::acquire(callers).await;
-    let gate = gate.map_err(|error| FailedRequest(Arc::clone(first), error))?;
+    let gate = Gate::acquire(callers).await.map_err(failure)?;
     callers.blocked();
-    let first = Arc::clone(&gate.first);
     let result = select_biased! {
-        result = serve_batch(callers, &first).fuse() => result,
+        result = serve_batch(callers, &gate.first).fuse() => result,
         () = gate.keep(callers).fuse() => Ok(()),
     };
     gate.release().await;
@@ -53,7 +52,7 @@ async fn take_free_permits(
     callers: &Arc<Callers>,
     first: &Request,
     gate: GateState,
-    arrivals: u64,
+    cutoff: Cutoff,
 ) -> Result<(), FailedRequest> {
     let count = first.names.permits.len();
     let call = first.call.next_step();
@@ -69,7 +68,7 @@ async fn take_free_permits(
         let mut guesses = Watch::assuming_free(callers, unused().take(alike.len()));
         guesses.acquire(alike, grant).await?;
     }
-    if gate == GateState::Unknown || !callers.next_is_before(arrivals) {
+    if gate == GateState::Unknown || !callers.next_is_before(cutoff) {
         return Ok(());
     }
     callers.blocked();
