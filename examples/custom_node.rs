@@ -3,7 +3,9 @@
 //! `cargo run --example custom_node --features sql`
 
 use std::{
+    env, fs,
     path::Path,
+    process,
     sync::Arc,
     time::{Duration, UNIX_EPOCH},
 };
@@ -149,8 +151,10 @@ fn now() -> i64 {
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
+    let folder = env::temp_dir().join(format!("redlocks-custom-node-{}", process::id()));
+    fs::create_dir_all(&folder)?;
     // Three files are three nodes. In production, they are on different disks.
-    let files = ["a.db", "b.db", "c.db"].map(|name| std::env::temp_dir().join(name));
+    let files = ["a.db", "b.db", "c.db"].map(|name| folder.join(name));
     let nodes = files
         .iter()
         .map(SqliteNode::open)
@@ -163,5 +167,10 @@ async fn main() -> Result<(), BoxError> {
     let guard = redlock.lock("orders:42").await?;
     println!("locked for at least {:.1?}", guard.remaining());
     guard.release().await;
+
+    // The slowest node may still be writing to its file.
+    redlock.flush().await;
+    // The files are still open, so some systems refuse to remove them.
+    let _ = fs::remove_dir_all(folder);
     Ok(())
 }
