@@ -4,7 +4,6 @@
 #![expect(dead_code, reason = "only the examples call their `main` functions")]
 
 pub mod custom_node;
-pub mod fenced_file;
 pub mod fenced_redis;
 pub mod fenced_sql;
 pub mod other_client;

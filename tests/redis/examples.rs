@@ -402,13 +402,6 @@ fn a_fenced_database_rejects_the_late_write() {
 }
 
 #[test]
-fn a_fenced_file_rejects_the_late_write() {
-    run_example(&example("fenced_file"), 0, |output, _| {
-        assert_late_write_rejected(output, "result: first page, second page");
-    });
-}
-
-#[test]
 fn a_fenced_redis_value_rejects_the_late_write() {
     run_example(&example("fenced_redis"), 1, |output, _| {
         assert_late_write_rejected(output, "result: apples, pears");
