@@ -1,21 +1,10 @@
-//! Releasing locks, and leases.
+//! Releases by `run` and by dropping a guard, which the blocking API implements itself.
 
 use std::thread;
 
-use redlocks::{Error, Lease, LossReason, ReleaseOutcome, Renewal};
+use redlocks::{Error, LossReason, Renewal};
 
-use super::support::{LONG, MS, Nodes};
-
-#[test]
-fn dropping_the_guard_releases_the_lock() {
-    let nodes = Nodes::new();
-    let redlock = nodes.redlock();
-    let lock = redlock.options("r").ttl(LONG);
-    drop(lock.acquire().unwrap());
-    assert!(redlock.flush(LONG).unwrap());
-    assert_eq!(nodes.count_keys("r"), 0);
-    assert!(lock.try_acquire().unwrap().is_some());
-}
+use super::support::{LONG, MS, Nodes, SECOND};
 
 #[test]
 fn run_releases_the_lock() {
@@ -77,61 +66,39 @@ fn the_body_does_not_run_without_the_lock() {
 }
 
 #[test]
-fn a_lease_can_be_adopted() {
-    let nodes = Nodes::new();
-    let redlock = nodes.redlock();
-    let guard = redlock.options("r").ttl(LONG).acquire().unwrap();
-    let lease = guard.into_lease();
-    assert!(redlock.flush(LONG).unwrap());
-    assert_eq!(nodes.count_keys("r"), 3, "into_lease releases nothing");
-
-    // Another process knows only the resource, the token and the TTL.
-    let arrived = Lease::new(lease.resource().clone(), lease.token().clone(), lease.ttl());
-    let extended = redlock.extend(&arrived, 2 * LONG).unwrap();
-    assert_eq!(extended.ttl().get(), 2 * LONG);
-    let guard = redlock.adopt(&extended).unwrap();
-    assert!(guard.is_valid() && guard.remaining() > LONG);
-    let lease = guard.into_lease();
-    assert!(redlock.release(&lease).unwrap().is_released());
-    assert_eq!(nodes.count_keys("r"), 0);
-    let error = redlock.adopt(&arrived).unwrap_err();
-    assert!(
-        matches!(
-            error,
-            Error::Lost {
-                reason: LossReason::QuorumLost,
-                ..
-            }
-        ),
-        "{error}"
-    );
-}
-
-#[test]
-fn releasing_an_expired_lock_reports_it() {
+fn a_lock_without_renewal_expires() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let lock = redlock.options("r").ttl(200 * MS).renewal(Renewal::off());
-    let guard = lock.acquire().unwrap();
-    thread::sleep(300 * MS);
-    assert_eq!(guard.release().unwrap().outcome(), ReleaseOutcome::Expired);
-
-    let guard = lock.clone().timeout(LONG).acquire().unwrap();
-    thread::sleep(300 * MS);
+    let mut guard = lock.acquire().unwrap();
+    assert_eq!(guard.lost(LONG).unwrap(), Some(LossReason::Expired));
+    assert!(guard.remaining().is_zero());
+    assert!(!guard.loss().is_valid() && guard.loss().remaining().is_zero());
+    let calls = nodes.node(0).calls().extend;
+    assert!(matches!(guard.extend(SECOND), Err(Error::Lost { .. })));
+    assert_eq!(
+        nodes.node(0).calls().extend,
+        calls,
+        "an expired lock is not extended"
+    );
+    // Another client acquires the lock, perhaps before the old key has expired on the last node.
+    // Dropping the old guard must not remove any new key.
     let next = redlock
         .options("r")
         .ttl(LONG)
         .timeout(LONG)
         .acquire()
         .unwrap();
-    assert_eq!(
-        guard.release().unwrap().outcome(),
-        ReleaseOutcome::TakenByAnother
-    );
-    assert_eq!(
-        nodes.count_keys("r"),
-        3,
-        "the keys of the other client are not touched"
-    );
+    assert!(redlock.flush(LONG).unwrap());
+    let token = next.lease().token().clone();
+    let votes = || {
+        nodes
+            .all()
+            .filter(|node| node.keys().iter().any(|key| key.token == token))
+    };
+    let before = votes().count();
+    drop(guard);
+    assert!(redlock.flush(LONG).unwrap());
+    assert_eq!(votes().count(), before);
     assert!(next.release().unwrap().is_released());
 }

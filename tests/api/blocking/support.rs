@@ -1,9 +1,6 @@
 //! Nodes and times for the tests of the blocking API.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
 use redlock_testkit::MemoryNode;
 use redlocks::{Redlock, RedlockBuilder, blocking};
@@ -53,18 +50,5 @@ impl Nodes {
 
     pub(crate) fn count_calls(&self) -> u64 {
         self.0.iter().map(|node| node.calls().total()).sum()
-    }
-
-    /// Waits until no node has a key of this resource. The TTL must be long, so that the key does
-    /// not expire.
-    ///
-    /// Use this after a loss. The loss is reported before the clean-up starts, so `flush` could
-    /// return too early.
-    pub(crate) fn wait_until_gone(&self, resource: &str) {
-        let start = Instant::now();
-        while self.count_keys(resource) > 0 {
-            assert!(start.elapsed() < LONG / 2, "the key has not been removed");
-            thread::sleep(MS);
-        }
     }
 }

@@ -47,30 +47,14 @@ fn a_lock_is_renewed_while_its_thread_sleeps_and_two_servers_hang() {
 }
 
 #[test]
-fn several_resources_can_be_locked_inspected_and_reset() {
-    let servers = five();
-    let redlock = connect(&servers);
-    let guard = lock_three_resources(&redlock);
-    assert_eq!(redlock.inspect("a:2").unwrap().owner(), Some("host-1"));
-    let listed: Vec<_> = redlock
-        .list("a:")
-        .unwrap()
-        .collect::<Result<_, _>>()
-        .unwrap();
-    assert_eq!(listed.len(), 10);
-    assert!(listed.iter().all(|one| one.token() == Some(guard.token())));
-    reset_two_resources(&redlock, &servers);
-    // The holder in this process has been notified, and has released the third resource.
-    assert!(!guard.is_valid());
-    assert!(redlock.flush(LONG).unwrap());
-    assert!(!redlock.is_locked("a:1").unwrap() && !redlock.is_locked("b").unwrap());
-}
-
-#[test]
 fn after_a_reset_by_another_process_the_other_resource_stays_locked() {
     let servers = five();
     let redlock = connect(&servers);
     let guard = lock_three_resources(&redlock);
+    assert_eq!(redlock.inspect("a:2").unwrap().owner(), Some("host-1"));
+    let listed: Vec<_> = redlock.list("a:").unwrap().map(Result::unwrap).collect();
+    assert_eq!(listed.len(), 10);
+    assert!(listed.iter().all(|one| one.token() == Some(guard.token())));
     // Reset through a new redlock, as another process would.
     let other = connect(&servers);
     // Connect to all servers first, or the reset waits for the connect timeout of the hanging one.

@@ -1,0 +1,226 @@
+//! Blocking methods pass their arguments to the async API, and return its results. The tests in
+//! `lock` and `recipes` check the behaviour of that API.
+
+use std::{thread, time::Duration};
+
+use redlocks::{
+    Error, LossReason, Renewal, Retry,
+    node::{Resource, Token},
+};
+
+use super::support::{LONG, MS, Nodes, SECOND};
+
+#[test]
+fn a_lock_can_be_acquired_extended_and_released() {
+    let nodes = Nodes::new();
+    let lock = nodes.redlock().options("r").ttl(LONG);
+    let mut guard = lock.acquire().unwrap();
+    assert!(guard.is_valid() && guard.remaining() <= LONG);
+    assert_eq!((guard.spare_nodes(), nodes.count_keys("r")), (1, 3));
+    assert!(lock.try_acquire().unwrap().is_none());
+
+    guard.extend(2 * LONG).unwrap();
+    let loss = guard.loss();
+    assert!(loss.is_valid() && loss.reason().is_none());
+    assert!(loss.remaining() > LONG && loss.remaining() <= 2 * LONG);
+    assert!(matches!(guard.extend(MS / 2), Err(Error::Config(_))));
+
+    assert!(guard.release().unwrap().is_released());
+    assert_eq!(nodes.count_keys("r"), 0);
+}
+
+#[test]
+fn a_timeout_limits_the_wait() {
+    let redlock = Nodes::new().redlock();
+    let lock = redlock.options("r").ttl(LONG);
+    let guard = lock.acquire().unwrap();
+    let error = lock.clone().timeout(50 * MS).acquire().unwrap_err();
+    let Error::TimedOut { timeout, last, .. } = &error else {
+        panic!("{error}")
+    };
+    assert_eq!(*timeout, 50 * MS);
+    assert!(matches!(**last, Error::Contended(_)), "{error}");
+    assert_eq!(error.report().unwrap().nodes().len(), 3);
+    thread::spawn(move || {
+        thread::sleep(50 * MS);
+        guard.release().unwrap();
+    });
+    assert!(
+        lock.clone()
+            .timeout(LONG)
+            .acquire()
+            .unwrap()
+            .release()
+            .unwrap()
+            .is_released()
+    );
+}
+
+#[test]
+fn an_outage_is_reported_as_unavailable() {
+    let nodes = Nodes::new();
+    let redlock = nodes.redlock();
+    let retry = Retry::fixed(MS).attempts(2).unwrap();
+    let guard = redlock.options("r").acquire().unwrap();
+    nodes.node(0).crash();
+    nodes.node(1).crash();
+    let error = redlock.options("other").retry(retry).acquire().unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert!(error.to_string().contains("a unreachable"), "{error}");
+    nodes.node(0).restart();
+    nodes.node(1).restart();
+    guard.release().unwrap();
+}
+
+#[test]
+fn invalid_settings_are_rejected_before_any_request() {
+    let nodes = Nodes::new();
+    let redlock = nodes.redlock();
+    let lock = redlock.options("r");
+    for lock in [
+        redlock.options(""),
+        lock.clone().ttl(Duration::ZERO),
+        lock.clone().renewal(Renewal::every(2 * SECOND)),
+        lock.clone().max_hold(SECOND),
+        lock.clone().hold_at_least(3 * SECOND),
+    ] {
+        for error in [
+            lock.try_acquire().unwrap_err(),
+            lock.acquire().unwrap_err(),
+            lock.clone().timeout(SECOND).acquire().unwrap_err(),
+            lock.run(|_| ()).unwrap_err(),
+        ] {
+            assert!(matches!(error, Error::Config(_)), "{error}");
+        }
+    }
+    let error = redlock.options("").try_acquire().unwrap_err();
+    assert!(matches!(error, Error::Config(_)), "{error}");
+    assert_eq!(nodes.count_calls(), 0);
+}
+
+#[test]
+fn the_caller_can_set_the_token() {
+    let redlock = Nodes::new().redlock();
+    let token = Token::from_bytes(*b"0123456789abcdef-order-42").unwrap();
+    let lock = redlock.options("r").ttl(LONG);
+    let guard = lock.try_acquire_as(token.clone()).unwrap().unwrap();
+    assert_eq!(guard.lease().token(), &token);
+    let other = Token::from_bytes(*b"0123456789abcdef-order-43").unwrap();
+    assert!(lock.try_acquire_as(other).unwrap().is_none());
+    assert!(guard.release().unwrap().is_released());
+}
+
+#[test]
+fn a_lease_can_be_extended_adopted_and_released() {
+    let nodes = Nodes::new();
+    let redlock = nodes.redlock();
+    let guard = redlock.options("r").ttl(LONG).acquire().unwrap();
+    let lease = redlock.extend(&guard.into_lease(), 2 * LONG).unwrap();
+    let guard = redlock.adopt(&lease).unwrap();
+    assert!(guard.remaining() > LONG);
+    assert!(redlock.release(&guard.into_lease()).unwrap().is_released());
+    assert_eq!(nodes.count_keys("r"), 0);
+}
+
+#[test]
+fn a_lock_on_several_resources_can_be_reentrant() {
+    let nodes = Nodes::new();
+    let redlock = nodes.redlock();
+    let lock = redlock.options_all(["a", "b"]).ttl(LONG).owner("me");
+    let owner = lock.reentrant();
+    let outer = owner.acquire().unwrap();
+    let mut inner = owner.try_acquire().unwrap().unwrap();
+    assert!(lock.reentrant().try_acquire().unwrap().is_none());
+    for guard in [&outer, &inner] {
+        assert!(
+            guard
+                .resources()
+                .iter()
+                .map(Resource::as_str)
+                .eq(["a", "b"])
+        );
+        assert_eq!(guard.owner(), Some("me"));
+    }
+    inner.extend(2 * LONG).unwrap();
+    assert!(outer.remaining() > LONG);
+    let mut keys = nodes.all().flat_map(|node| node.keys());
+    assert!(keys.all(|key| key.remaining > LONG));
+
+    drop(owner.acquire().unwrap());
+    assert!(outer.release().unwrap().is_none());
+    assert!(redlock.flush(LONG).unwrap());
+    assert_eq!((nodes.count_keys("a"), nodes.count_keys("b")), (3, 3));
+    assert!(inner.release().unwrap().unwrap().is_released());
+    assert_eq!((nodes.count_keys("a"), nodes.count_keys("b")), (0, 0));
+}
+
+#[test]
+fn a_lost_lock_cannot_be_entered_again() {
+    let redlock = Nodes::new().redlock();
+    let owner = redlock
+        .options("r")
+        .ttl(200 * MS)
+        .renewal(Renewal::off())
+        .reentrant();
+    let old = owner.acquire().unwrap();
+    assert_eq!(old.lost(LONG).unwrap(), Some(LossReason::Expired));
+    let error = owner.acquire().unwrap_err();
+    assert!(
+        matches!(
+            error,
+            Error::Lost {
+                reason: LossReason::Expired,
+                ..
+            }
+        ),
+        "{error}"
+    );
+    let token = old.lease().token().clone();
+    drop(old);
+    let next = owner.acquire().unwrap();
+    assert_ne!(next.lease().token(), &token);
+    next.release().unwrap();
+}
+
+#[test]
+fn locks_can_be_inspected_listed_and_reset() {
+    let nodes = Nodes::new();
+    let redlock = nodes.redlock();
+    let acquire = |name| redlock.options(name).ttl(LONG).owner("me").acquire();
+    let _guards = ["order:1", "other"].map(|name| acquire(name).unwrap());
+    assert!(redlock.flush(LONG).unwrap());
+    assert_eq!(redlock.inspect("other").unwrap().owner(), Some("me"));
+    let listed: Vec<_> = redlock
+        .list("order:")
+        .unwrap()
+        .map(Result::unwrap)
+        .collect();
+    let owners: Vec<_> = listed.iter().map(|lock| lock.owner()).collect();
+    assert_eq!(owners, [Some("me"); 3]);
+
+    redlock.reset_all("order:").unwrap().for_each(drop);
+    assert!(redlock.flush(LONG).unwrap());
+    assert!(!redlock.is_locked("order:1").unwrap() && redlock.is_locked("other").unwrap());
+    assert_eq!(redlock.reset("other").unwrap().removed(), 3);
+    assert_eq!(nodes.count_keys("other"), 0);
+}
+
+#[test]
+fn invalid_names_are_rejected() {
+    let nodes = Nodes::new();
+    let redlock = nodes.redlock();
+    let assert_rejected = |error: Error| assert!(matches!(error, Error::Config(_)), "{error}");
+    assert_rejected(redlock.inspect("").unwrap_err());
+    assert_rejected(redlock.is_locked("").unwrap_err());
+    assert_rejected(redlock.reset("").unwrap_err());
+    assert_rejected(
+        redlock
+            .options("r")
+            .owner("two words")
+            .try_acquire()
+            .unwrap_err(),
+    );
+    let error = redlock.reset_all("").unwrap_err();
+    assert!(matches!(error, Error::Config(_)), "{error}");
+    assert_eq!(nodes.count_calls(), 0);
+}
