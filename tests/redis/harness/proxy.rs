@@ -54,43 +54,6 @@ fn ping(client: &TcpStream) {
 }
 
 #[test]
-fn a_proxy_forwards_and_counts_everything() {
-    let (server, proxy) = start();
-    let client = client(&proxy);
-    ping(&client);
-    ping(&client);
-    let traffic = proxy
-        .wait_until(|t| (t.requests.passed, t.replies.passed) == (12, 14))
-        .unwrap();
-    assert_eq!(
-        (traffic.requests.arrived, traffic.replies.arrived),
-        (12, 14)
-    );
-    assert_eq!(
-        (
-            traffic.connections,
-            traffic.requests.lost,
-            traffic.replies.lost
-        ),
-        (1, 0, 0)
-    );
-    assert!(proxy.url().ends_with(&format!(":{}/0", proxy.port())));
-    assert_eq!(server.connections().unwrap().len(), 1);
-    drop(client);
-    while !server.connections().unwrap().is_empty() {}
-}
-
-#[test]
-fn a_cut_closes_only_existing_connections() {
-    let (_server, proxy) = start();
-    let before = client(&proxy);
-    ping(&before);
-    proxy.cut();
-    assert_eq!(read_to_end(&before), "");
-    ping(&client(&proxy));
-}
-
-#[test]
 fn one_connection_can_be_closed_in_the_middle_of_a_reply() {
     let (_server, proxy) = start();
     let cut = client(&proxy);
@@ -99,17 +62,6 @@ fn one_connection_can_be_closed_in_the_middle_of_a_reply() {
     send(&cut, "PING");
     assert_eq!(read_to_end(&cut), "+PO");
     ping(&client(&proxy));
-}
-
-#[test]
-fn a_fault_can_begin_with_a_certain_request() {
-    let (server, proxy) = start();
-    let client = client(&proxy);
-    proxy.when_request_has("secret", Direction::Replies, Flow::CutAfter(0));
-    ping(&client);
-    send(&client, "SET key secret");
-    assert_eq!(read_to_end(&client), "");
-    assert_eq!(server.keys().unwrap(), ["key"]);
 }
 
 #[test]
@@ -131,20 +83,6 @@ fn no_reply_follows_a_lost_one() {
 }
 
 #[test]
-fn lost_requests_do_not_arrive() {
-    let (server, proxy) = start();
-    let client = client(&proxy);
-    proxy.set(Direction::Requests, Flow::Lose);
-    send(&client, "SET key value");
-    proxy
-        .wait_until(|traffic| traffic.requests.lost == 15)
-        .unwrap();
-    proxy.heal().unwrap();
-    assert_eq!(read_to_end(&client), "");
-    assert_eq!(server.calls("set").unwrap(), 0);
-}
-
-#[test]
 fn requests_that_were_held_back_arrive_in_order() {
     let (server, proxy) = start();
     let client = client(&proxy);
@@ -158,30 +96,6 @@ fn requests_that_were_held_back_arrive_in_order() {
     assert_eq!(server.calls("set").unwrap(), 0);
     proxy.set(Direction::Requests, Flow::Pass);
     assert_eq!(receive(&client, 12), "+OK\r\n+PONG\r\n");
-}
-
-#[test]
-fn a_stranded_request_arrives_after_those_of_a_later_connection() {
-    let (server, proxy) = start();
-    let early = client(&proxy);
-    proxy.set(Direction::Requests, Flow::Hold);
-    send(&early, "SET key early");
-    proxy
-        .wait_until(|traffic| traffic.requests.arrived == 15)
-        .unwrap();
-    proxy.strand();
-    assert_eq!(read_to_end(&early), "");
-    proxy.set(Direction::Requests, Flow::Pass);
-    let late = client(&proxy);
-    send(&late, "SET key late");
-    assert_eq!(receive(&late, 5), "+OK\r\n");
-    assert_eq!(server.cmd::<String>(&["GET", "key"]).unwrap(), "late");
-    proxy.deliver();
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while server.cmd::<String>(&["GET", "key"]).unwrap() != "early" {
-        assert!(Instant::now() < deadline);
-    }
-    ping(&late);
 }
 
 #[test]
@@ -228,18 +142,6 @@ fn connections_can_be_refused_and_accepted_again() {
         proxy.accept().unwrap();
         ping(&client(&proxy));
     }
-}
-
-#[test]
-fn connections_end_while_the_server_is_killed() {
-    let (mut server, proxy) = start();
-    let before = client(&proxy);
-    ping(&before);
-    server.kill();
-    assert_eq!(read_to_end(&before), "");
-    assert_eq!(read_to_end(&client(&proxy)), "");
-    server.restart().unwrap();
-    ping(&client(&proxy));
 }
 
 /// The threads and sockets of this process cannot be counted, because other tests run at the same

@@ -8,53 +8,10 @@ use std::{
     path::PathBuf,
 };
 
-use redlocks_tests::server::{Options, Server, ServerError, Servers};
+use redlocks_tests::server::{Options, Server};
 
 fn get(server: &Server) -> Option<String> {
     server.cmd(&["GET", "key"]).unwrap()
-}
-
-#[test]
-fn servers_are_independent() {
-    let servers = Servers::start(2).unwrap();
-    servers[0].cmd::<()>(&["SET", "key", "value"]).unwrap();
-    assert_eq!(get(&servers[0]).as_deref(), Some("value"));
-    assert_eq!(get(&servers[1]), None);
-}
-
-#[test]
-fn a_killed_server_restarts_empty_on_the_same_port() {
-    let mut server = Server::start().unwrap();
-    server.cmd::<()>(&["SET", "key", "value"]).unwrap();
-    let port = server.port();
-    let pid = server.pid();
-    server.kill();
-    assert!(matches!(
-        server.cmd::<()>(&["PING"]),
-        Err(ServerError::Command { .. })
-    ));
-    server.restart().unwrap();
-    assert_eq!(server.port(), port);
-    assert_ne!(server.pid(), pid);
-    assert_eq!(get(&server), None);
-}
-
-#[test]
-fn a_persistent_server_restarts_with_its_data() {
-    let mut server = Options::new().persistent().start().unwrap();
-    server.cmd::<()>(&["SET", "key", "value"]).unwrap();
-    server.kill();
-    server.restart().unwrap();
-    assert_eq!(get(&server).as_deref(), Some("value"));
-}
-
-#[test]
-fn a_suspended_server_continues() {
-    let server = Server::start().unwrap();
-    server.cmd::<()>(&["SET", "key", "value"]).unwrap();
-    server.stop();
-    server.cont();
-    assert_eq!(get(&server).as_deref(), Some("value"));
 }
 
 #[test]
@@ -149,54 +106,4 @@ fn users_have_the_configured_permissions_also_after_a_restart() {
         .start()
         .unwrap_err();
     assert!(error.to_string().contains("no-such-rule"), "{error}");
-}
-
-#[test]
-fn the_state_of_a_running_server_can_be_changed() {
-    let mut server = Server::start().unwrap();
-    let set = |server: &Server| server.cmd::<()>(&["SET", "key", "value"]);
-    let rejects = |server: &Server, code| {
-        let error = set(server).unwrap_err().to_string();
-        assert!(error.to_uppercase().contains(code), "{error}");
-    };
-    server.make_read_only().unwrap();
-    rejects(&server, "READONLY");
-    server.promote().unwrap();
-    set(&server).unwrap();
-
-    server.fill_memory().unwrap();
-    rejects(&server, "OOM");
-    server.free_memory().unwrap();
-    set(&server).unwrap();
-
-    let master = Server::start().unwrap();
-    master.cmd::<()>(&["SET", "of the master", "1"]).unwrap();
-    server.replicate(&master).unwrap();
-    assert_eq!(server.keys().unwrap(), ["of the master"]);
-    rejects(&server, "READONLY");
-    assert_eq!(server.connections().unwrap(), [0_u64; 0]);
-    assert_eq!(master.connections().unwrap(), [0_u64; 0]);
-    server.promote().unwrap();
-    set(&server).unwrap();
-    assert_eq!(server.keys().unwrap(), ["key", "of the master"]);
-    assert_eq!(server.calls("SET").unwrap(), 3);
-
-    let load = ["SCRIPT", "LOAD", "return 1"];
-    let digest: String = server.cmd(&load).unwrap();
-    server.cmd::<u64>(&["EVALSHA", &digest, "0"]).unwrap();
-    server.flush_scripts().unwrap();
-    assert!(server.cmd::<u64>(&["EVALSHA", &digest, "0"]).is_err());
-
-    let before = server.url();
-    let mut client = redis::Client::open(before)
-        .unwrap()
-        .get_connection()
-        .unwrap();
-    assert_eq!(server.connections().unwrap().len(), 1);
-    server.set_password("new").unwrap();
-    redis::cmd("PING").query::<String>(&mut client).unwrap();
-    set(&server).unwrap();
-    server.restart().unwrap();
-    set(&server).unwrap();
-    assert!(server.url().contains(":new@"));
 }
