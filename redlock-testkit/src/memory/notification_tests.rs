@@ -77,26 +77,6 @@ impl NotificationTest {
 const FREE: Notification = Notification::new(None);
 
 #[test]
-fn a_release_notifies_the_subscribers_of_its_resource() {
-    let fixture = fixture();
-    let mut one = fixture.subscribe();
-    let mut other = fixture.subscribe();
-    let another_resource = Resource::new("order?").unwrap();
-    let unrelated = fixture
-        .node
-        .subscribe_to(&another_resource, None)
-        .now_or_never()
-        .unwrap();
-    assert_eq!(fixture.acquire_and_release(), Vote::granted());
-    for stream in [&mut one, &mut other] {
-        assert_eq!(read(stream), (vec![FREE], false));
-    }
-    assert_eq!(read(&mut unrelated.unwrap()), (vec![], false));
-    assert_eq!(fixture.release(), Vote::not_held(), "it deletes nothing");
-    assert_eq!(read(&mut one), (vec![], false));
-}
-
-#[test]
 fn silent_and_refused_releases_notify_nobody() {
     let fixture = fixture();
     let mut stream = fixture.subscribe();
@@ -124,21 +104,6 @@ fn silent_and_refused_releases_notify_nobody() {
     let calls = fixture.node.calls();
     assert_eq!((calls.subscribe, calls.release), (1, 3));
     assert_eq!(calls.total(), 7);
-}
-
-#[test]
-fn dropping_a_stream_ends_only_its_subscription() {
-    let fixture = fixture();
-    let one = fixture.subscribe();
-    let mut other = fixture.subscribe();
-    assert_eq!(fixture.node.subscriptions(&fixture.orders), 2);
-    drop(one);
-    assert_eq!(fixture.node.subscriptions(&fixture.orders), 1);
-    assert_eq!(fixture.acquire_and_release(), Vote::granted());
-    assert_eq!(read(&mut other), (vec![FREE], false));
-    drop(other);
-    assert_eq!(fixture.node.subscriptions(&fixture.orders), 0);
-    assert_eq!(fixture.acquire_and_release(), Vote::granted());
 }
 
 #[test]
@@ -221,9 +186,13 @@ fn a_node_whose_permissions_forbid_notifications_still_releases() {
 #[test]
 fn disabling_notifications_ends_all_streams() {
     let fixture = fixture();
-    let mut stream = fixture.subscribe();
+    let streams = [fixture.subscribe(), fixture.subscribe()];
+    drop(fixture.subscribe());
+    assert_eq!(fixture.node.subscriptions(&fixture.orders), 2);
     fixture.node.disable(Capability::Notifications);
-    assert_eq!(read(&mut stream), (vec![], true));
+    for mut stream in streams {
+        assert_eq!(read(&mut stream), (vec![], true));
+    }
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The URLs of sentinels, with their logins and errors.
 
-use redlock_core::{Delivery, FailureKind, KeyState, LockNode, Vote};
+use redlock_core::{Delivery, FailureKind, LockNode};
 use redlock_testkit::NodeExt;
 use redlocks::redis_rs::RedisNode;
 use redlocks_tests::{
@@ -19,30 +19,10 @@ fn node(deployment: &Sentinel) -> RedisNode {
 }
 
 #[tokio::test]
-async fn the_node_is_the_master_that_the_sentinels_name() {
-    let deployment = Sentinel::start(1, 3).unwrap();
-    let node = node(&deployment);
-    assert_eq!(node.label(), "sentinel:main");
-    let name = resource("r");
-    let mine = token("mine");
-    assert_eq!(
-        node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
-        Vote::granted()
-    );
-    assert!(exists(deployment.master().unwrap(), "r"));
-    assert_eq!(
-        node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
-        Vote::granted()
-    );
-    assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-    assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
-    assert!(node.info().server_id().is_some());
-}
-
-#[tokio::test]
 async fn without_sentinels_the_node_is_unreachable() {
     let mut deployment = Sentinel::start(0, 1).unwrap();
     let node = node(&deployment);
+    assert_eq!(node.label(), "sentinel:main");
     let name = resource("r");
     let mine = token("mine");
     deployment.sentinels()[0].kill();

@@ -26,6 +26,7 @@ async fn after_a_failover_the_promoted_replica_votes(adapter: Adapter) {
     let node = adapter.sentinel(&deployment);
     until(PATIENCE, || votes(&node)).await;
     let before = node.info().server_id();
+    assert!(before.is_some());
     // The node sends no requests during the failover.
     let deployment = spawn_blocking(move || {
         deployment.fail_over().unwrap();
