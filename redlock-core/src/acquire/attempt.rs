@@ -6,7 +6,7 @@ use scopeguard::{ScopeGuard, guard};
 use super::spec::LockSpec;
 use crate::{
     events::AcquireFailure,
-    fanout::{Fanout, LockId, NodeResult, Nodes, Outage, Priority, Slot, StoredTicket},
+    fanout::{Fanout, LockId, NodeResult, Nodes, Outage, Priority, RequestPermit, StoredTicket},
     held::{Guard, GuardState, HeldLocks, KnownFence},
     node::{NodeError, Operation},
     outcome::{Action, Error, Report},
@@ -17,7 +17,7 @@ use crate::{
     types::{Moment, NodeResponse, Token, Vote},
 };
 
-/// What can differ between the attempts of a call.
+/// What can differ between the attempts of an acquisition.
 pub(crate) struct AttemptOptions {
     /// The waiter's ticket, if it has joined the queue.
     pub(super) ticket: Option<Arc<StoredTicket>>,
@@ -47,13 +47,13 @@ pub(super) async fn attempt(
     nodes.connect().await;
     let timeout = nodes.node_timeout(spec.settings.ttl);
     match nodes.try_admit(timeout) {
-        Some(slot) => run(locks, spec, options, slot).await,
+        Some(permit) => run(locks, spec, options, permit).await,
         // Boxed, so that the future for a free lock stays small.
-        None => run_in_line(locks, spec, options).boxed().await,
+        None => run_when_admitted(locks, spec, options).boxed().await,
     }
 }
 
-async fn run_in_line(
+async fn run_when_admitted(
     locks: &Arc<HeldLocks>,
     spec: &LockSpec,
     options: AttemptOptions,
@@ -66,15 +66,17 @@ async fn run_in_line(
             trace: spec.trace.relay(),
             ..spec.clone()
         };
-        move |slot| async move {
-            match slot {
-                Ok(slot) => run(&locks, &spec, options, slot).await,
+        move |permit| async move {
+            match permit {
+                Ok(permit) => run(&locks, &spec, options, permit).await,
                 Err(Outage(errors)) => Err(locks.nodes.unavailable(&spec.resources, errors)),
             }
         }
     };
     let timeout = nodes.node_timeout(spec.settings.ttl);
-    let guard = nodes.run_in_line(priority, timeout, request).await??;
+    let guard = nodes
+        .run_when_admitted(priority, timeout, request)
+        .await??;
     // Nothing has renewed the lock if this future was not polled for a while.
     if guard.is_valid() {
         return Ok(guard);
@@ -91,7 +93,7 @@ async fn run(
     locks: &Arc<HeldLocks>,
     spec: &LockSpec,
     options: AttemptOptions,
-    slot: Slot,
+    permit: RequestPermit,
 ) -> Result<Guard, Error> {
     let AttemptOptions {
         ticket,
@@ -134,7 +136,7 @@ async fn run(
         operation,
         stop_at,
     );
-    let calls = calls.in_slot(slot);
+    let calls = calls.with_permit(permit);
     let running = RunningAttempt {
         locks,
         nodes,
@@ -329,8 +331,8 @@ impl RunningAttempt<'_> {
             let late = Arc::clone(&state);
             let decide = move |node, response| late.late_response(node, response);
             let release = Operation::Release { notify: true };
-            let finish = calls.finish(NodeSet::EMPTY, expired_at, release, decide);
-            nodes.background.run(finish);
+            let rest = calls.drain(NodeSet::EMPTY, expired_at, release, decide);
+            nodes.background.run(rest);
         }
         state
     }
@@ -382,9 +384,9 @@ impl RunningAttempt<'_> {
             return;
         }
         let deadline = time_limit(nodes.now());
-        // `finish` sends the releases, because it repeats those that fail.
+        // `drain` sends the releases, because it repeats those that fail.
         let calls = nodes.send_from(ticket, NodeSet::EMPTY, &lock, release, deadline);
-        let work = calls.finish(granted, expired_at, release, |_, _| LateResponse::Keep);
+        let work = calls.drain(granted, expired_at, release, |_, _| LateResponse::Keep);
         let mut work = guard(work.boxed(), |work| nodes.background.release(&lock, work));
         select_biased! {
             () = work.as_mut().fuse() => drop(ScopeGuard::into_inner(work)),
@@ -417,16 +419,16 @@ impl RunningAttempt<'_> {
         }
         let expired_at = self.rules.expired_everywhere_at(self.nodes.now());
         let release = self.cleanup_release();
-        let finish = self
+        let rest = self
             .calls
-            .finish(release_now, expired_at, release, |_, response| {
+            .drain(release_now, expired_at, release, |_, response| {
                 if response.may_have_key() {
                     LateResponse::Release
                 } else {
                     LateResponse::Keep
                 }
             });
-        self.nodes.background.release(&self.lock, finish.boxed());
+        self.nodes.background.release(&self.lock, rest.boxed());
     }
 
     /// The release that cleans up after this attempt.

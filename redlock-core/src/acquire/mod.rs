@@ -1,30 +1,32 @@
 //! Acquires a lock: one attempt, and waiting between attempts.
 //!
-//! A call is a [`Waiter`]. It passes two queues:
+//! An acquisition is a [`Waiter`]. It passes two queues:
 //!
-//! 1. **The tasks of this process** line up in memory: [`task_queue`]. The first task has the
-//!    [`Turn`]. Only that task contacts the nodes, and it keeps the turn while it holds the lock.
-//! 2. **The processes** line up on the nodes: [`process_queue`]. The task with the turn runs the
-//!    [`ProcessWaiter`], which makes each [`mod@attempt`], takes a ticket, and listens to
-//!    [`subscriptions`] in between. A call that gets the turn at once makes one attempt before
-//!    that, so a free lock needs none of this.
+//! 1. **The tasks of this process** queue in memory: [`task_queue`]. The first task has the
+//!    [`LocalLock`](task_queue::LocalLock). Only that task contacts the nodes, and it keeps the
+//!    local lock while it holds the lock on the nodes.
+//! 2. **The processes** queue on the nodes: [`process_queue`]. The task with the local lock runs
+//!    the [`ProcessWaiter`], which makes each [`mod@attempt`], takes a ticket, and listens to
+//!    [`subscriptions`] in between. A task that gets the local lock at once makes one attempt
+//!    before that, so a free lock needs none of this.
 //!
 //! If the first task gives up, the process stays in the second queue. [`process_state`] has what
 //! the next task inherits.
 //!
 //! # For recipes
 //!
-//! Most recipes just await a `Lock`. One that combines several locks into one call uses this:
+//! Most recipes just await a `Lock`. One that combines several locks into one acquisition uses
+//! this:
 //!
 //! | step | method |
 //! |---|---|
-//! | begin the call, which starts its timeout | `Lock::begin` |
-//! | use another lock as a part of that call | [`Waiter::with_spec`] |
+//! | begin the acquisition, which starts its timeout | `Lock::begin` |
+//! | use another lock as a part of that acquisition | [`Waiter::with_spec`] |
 //! | pass the first queue | [`Waiter::first_in_process`] |
 //! | wait in the second queue, step by step | [`ProcessWaiter::attempt`], [`probe`](ProcessWaiter::probe), [`pause`](ProcessWaiter::pause) |
 //! | read keys | [`Waiter::read`], [`Waiter::inspect`] |
-//! | observe the timeout | [`Waiter::until_timeout`] for a wait, [`Waiter::within_timeout`] for other steps |
-//! | end the call, which starts the renewal | [`Waiter::finish`] |
+//! | observe the timeout | [`Waiter::wait_for`] for a wait, [`Waiter::run_step`] for other steps |
+//! | end the acquisition, which starts the renewal | [`Waiter::hand_out`] |
 
 mod attempt;
 mod process_queue;

@@ -13,7 +13,7 @@ use super::{
     process_state::{ProcessState, WaitReason},
     spec::LockSpec,
     subscriptions::{SubscriptionEvent, Subscriptions},
-    task_queue::Turn,
+    task_queue::LocalLock,
     waiter::Waiter,
 };
 use crate::{
@@ -30,10 +30,10 @@ use crate::{
 ///
 /// It never times out. The task that polls it stops doing so when its timeout has passed.
 pub(crate) struct ProcessWaiter {
-    call: Waiter,
+    acquisition: Waiter,
     process: Arc<ProcessState>,
-    /// `None` if the task keeps the turn, so that the next one can inherit this wait.
-    turn: Option<Turn>,
+    /// `None` if the task keeps the local lock, so that the next one can inherit this wait.
+    local_lock: Option<LocalLock>,
     schedule: AttemptSchedule,
     /// When its last attempt began.
     attempted_at: Moment,
@@ -46,18 +46,22 @@ pub(crate) struct ProcessWaiter {
 }
 
 impl ProcessWaiter {
-    pub(super) fn new(call: Waiter, turn: &Turn, mut schedule: AttemptSchedule) -> Self {
-        if let Some((timeout, deadline)) = call.timeout {
+    pub(super) fn new(
+        acquisition: Waiter,
+        local_lock: &LocalLock,
+        mut schedule: AttemptSchedule,
+    ) -> Self {
+        if let Some((timeout, deadline)) = acquisition.timeout {
             // A waiter that polls makes a last attempt, early enough for healthy nodes to answer.
-            let round_trips = call.nodes().rtt.round_trip().saturating_mul(4);
+            let round_trips = acquisition.nodes().rtt.round_trip().saturating_mul(4);
             let reserve = round_trips.max(Duration::from_millis(2)).min(timeout / 2);
             schedule = schedule.with_attempt_at(deadline.before(reserve));
         }
         Self {
-            priority: call.priority,
-            call,
-            process: Arc::clone(turn.process()),
-            turn: None,
+            priority: acquisition.priority,
+            acquisition,
+            process: Arc::clone(local_lock.process()),
+            local_lock: None,
             schedule,
             attempted_at: Moment::ORIGIN,
             subscriptions: None,
@@ -65,21 +69,22 @@ impl ProcessWaiter {
         }
     }
 
-    /// A waiter that keeps the turn, and gives it to its guard.
-    pub(super) fn with_turn(call: Waiter, turn: Turn) -> Self {
-        let schedule = call.schedule();
-        let mut waiter = Self::new(call, &turn, schedule);
-        waiter.turn = Some(turn);
+    /// A waiter that keeps the local lock, and gives it to its guard.
+    pub(super) fn with_local_lock(acquisition: Waiter, local_lock: LocalLock) -> Self {
+        let schedule = acquisition.schedule();
+        let mut waiter = Self::new(acquisition, &local_lock, schedule);
+        waiter.local_lock = Some(local_lock);
         waiter
     }
 
     /// Makes attempts until one succeeds, or until the retry policy gives up during an outage.
-    /// `failure` is that of the attempt that the call has already made, if any.
+    /// `failure` is that of the attempt that the acquisition has already made, if any.
     pub(super) async fn run(mut self, mut failure: Option<Error>) -> Result<Guard, Error> {
         loop {
             if let Some(error) = failure {
                 let class = error.class_for_waiter();
-                let Some(poll_at) = self.call.nodes().again_at(&mut self.schedule, class) else {
+                let Some(poll_at) = self.acquisition.nodes().again_at(&mut self.schedule, class)
+                else {
                     return Err(error);
                 };
                 self.pause_until(poll_at, &error).await;
@@ -93,35 +98,36 @@ impl ProcessWaiter {
         }
     }
 
-    /// The call for which the attempts are made.
-    pub(crate) const fn call(&self) -> &Waiter {
-        &self.call
+    /// The acquisition for which the attempts are made.
+    pub(crate) const fn acquisition(&self) -> &Waiter {
+        &self.acquisition
     }
 
-    /// Makes further attempts for another call: with its settings, but for the same resources.
-    pub(crate) fn work_for(&mut self, call: &Waiter) {
-        self.call = call.with_spec(LockSpec {
-            resources: self.call.spec.resources.clone(),
-            ..call.spec.clone()
+    /// Makes further attempts for another acquisition: with its settings, but for the same
+    /// resources.
+    pub(crate) fn work_for(&mut self, acquisition: &Waiter) {
+        self.acquisition = acquisition.with_spec(LockSpec {
+            resources: self.acquisition.spec.resources.clone(),
+            ..acquisition.spec.clone()
         });
     }
 
     /// Makes one attempt. If it succeeds, the process leaves the queue, and this waiter has ended.
     pub(crate) async fn attempt(&mut self) -> Result<Guard, Error> {
         self.process.is_polling.store(false, Ordering::Relaxed);
-        self.attempted_at = self.call.nodes().now();
+        self.attempted_at = self.acquisition.nodes().now();
         let options = AttemptOptions {
             ticket: self.ticket(),
-            split_timeout: Some(self.call.nodes().rtt.split_timeout(self.split_votes)),
+            split_timeout: Some(self.acquisition.nodes().rtt.split_timeout(self.split_votes)),
             priority: mem::replace(&mut self.priority, Priority::Normal),
         };
-        let result = attempt(&self.call.locks, &self.call.spec, options).await;
+        let result = attempt(&self.acquisition.locks, &self.acquisition.spec, options).await;
         match &result {
             Ok(guard) => {
                 self.process.set_reason(WaitReason::Others);
                 self.process.leave();
-                if let Some(turn) = self.turn.take() {
-                    turn.give_to(guard);
+                if let Some(local_lock) = self.local_lock.take() {
+                    local_lock.give_to(guard);
                 }
             }
             Err(error) => self.process.record_failure(error),
@@ -136,8 +142,8 @@ impl ProcessWaiter {
     ///
     /// The refusal that an attempt would get, if none of these nodes is free.
     pub(crate) async fn probe(&mut self) -> Result<usize, Error> {
-        let nodes = self.call.nodes();
-        let resources = &self.call.spec.resources;
+        let nodes = self.acquisition.nodes();
+        let resources = &self.acquisition.spec.resources;
         self.attempted_at = nodes.now();
         let priority = mem::replace(&mut self.priority, Priority::NextStep);
         let Ok(answers) = read_majority(nodes, resources.first().into(), priority).await else {
@@ -177,19 +183,19 @@ impl ProcessWaiter {
 
     /// Waits after an attempt or a probe that was refused, until the next one is due.
     pub(crate) async fn pause(&mut self, refusal: &Error) {
-        let nodes = self.call.nodes();
+        let nodes = self.acquisition.nodes();
         let poll_at = self.schedule.after_refusal(nodes.now(), nodes.random_u32());
         self.pause_until(poll_at, refusal).await;
     }
 
     /// Waits after any failure. `poll_at` is when the retry policy makes the next attempt.
     async fn pause_until(&mut self, poll_at: Moment, error: &Error) {
-        self.call.spec.trace.waits();
+        self.acquisition.spec.trace.waits();
         self.priority = Priority::Normal;
         let Error::Contended(report) = error else {
             // Nodes that do not answer send no notifications.
             self.process.is_polling.store(true, Ordering::Relaxed);
-            self.call.nodes().timer(poll_at).await;
+            self.acquisition.nodes().timer(poll_at).await;
             return;
         };
         let is_split = BlockedBy::of(report.responses()) == BlockedBy::SplitVote;
@@ -219,7 +225,7 @@ impl ProcessWaiter {
         if self.is_subscribed() || !self.may_queue() {
             return None;
         }
-        let nodes = self.call.nodes();
+        let nodes = self.acquisition.nodes();
         let now = nodes.now();
         let random = nodes.random_u32();
         let ahead = match (self.ticket(), refusal.first_ticket) {
@@ -239,13 +245,13 @@ impl ProcessWaiter {
         if self.subscriptions.is_some() {
             return false;
         }
-        let nodes = self.call.nodes();
+        let nodes = self.acquisition.nodes();
         let until = nodes.now().after(self.reservation()).min(poll_at);
         let ticket_id = match self.ticket() {
             Some(stored) => Some(stored.ticket.id()),
             None => self.may_queue().then(|| nodes.random_u32()),
         };
-        let subscriptions = Subscriptions::new(nodes, &self.call.spec.resources, ticket_id);
+        let subscriptions = Subscriptions::new(nodes, &self.acquisition.spec.resources, ticket_id);
         let subscriptions = self.subscriptions.insert(subscriptions);
         subscriptions.connect(until).await;
         !subscriptions.connected.is_empty()
@@ -253,7 +259,7 @@ impl ProcessWaiter {
 
     /// Processes notifications until the next attempt is due.
     async fn listen(&mut self, refusal: &Report, poll_at: Moment) {
-        let nodes = self.call.nodes();
+        let nodes = self.acquisition.nodes();
         let ticket = self.ticket().map(|stored| stored.ticket);
         let Some(subscriptions) = &mut self.subscriptions else {
             return;
@@ -292,7 +298,8 @@ impl ProcessWaiter {
         }
     }
 
-    /// Gives up a ticket from the time when the process was subscribed. Polls would miss its turn.
+    /// Gives up a ticket from the time when the process was subscribed. Polls would miss its
+    /// reservation.
     fn drop_short_ticket(&self) {
         let is_short =
             |stored: &mut Arc<StoredTicket>| stored.ticket.reservation() < Starvation::RESERVATION;
@@ -309,9 +316,9 @@ impl ProcessWaiter {
             return;
         };
         let ticket = Ticket::after(last, id, reservation);
-        let spec = &self.call.spec;
+        let spec = &self.acquisition.spec;
         let stored = StoredTicket::new(
-            self.call.nodes(),
+            self.acquisition.nodes(),
             &spec.resources,
             spec.settings.ttl,
             ticket,
@@ -321,19 +328,19 @@ impl ProcessWaiter {
 
     /// How long this process may need for a request, and so how long it delays others if it dies.
     fn reservation(&self) -> Duration {
-        let nodes = self.call.nodes();
+        let nodes = self.acquisition.nodes();
         nodes
             .rtt
             .reservation()
-            .min(nodes.node_timeout(self.call.spec.settings.ttl))
+            .min(nodes.node_timeout(self.acquisition.spec.settings.ttl))
     }
 
     fn may_queue(&self) -> bool {
-        let nodes = self.call.nodes();
+        let nodes = self.acquisition.nodes();
         let with_queue = nodes
             .iter()
             .filter(|node| node.info().supports(Capability::Queue));
-        self.call.spec.settings.queues && with_queue.count() >= nodes.quorum.majority()
+        self.acquisition.spec.settings.queues && with_queue.count() >= nodes.quorum.majority()
     }
 
     fn is_subscribed(&self) -> bool {
@@ -345,6 +352,6 @@ impl ProcessWaiter {
     fn ticket(&self) -> Option<Arc<StoredTicket>> {
         locked(&self.process.ticket)
             .clone()
-            .filter(|_| self.call.spec.settings.queues)
+            .filter(|_| self.acquisition.spec.settings.queues)
     }
 }

@@ -1,5 +1,5 @@
 //! What connects the two queues: the state of this process at the nodes, which outlasts the task
-//! that has the turn.
+//! that has the local lock.
 
 use std::sync::{Arc, Mutex, atomic::AtomicBool};
 
@@ -43,7 +43,7 @@ pub(crate) enum WaitReason {
 /// continues it. Otherwise, under overload, no task would be first for long enough to complete an
 /// attempt.
 pub(super) struct InheritedWait {
-    /// The call that has started the wait. Only one with the same settings can continue it.
+    /// The acquisition that has started the wait. Only one with the same settings can continue it.
     pub(super) spec: LockSpec,
     pub(super) retry: Retry,
     pub(super) future: BoxFuture<'static, Result<Guard, Error>>,
@@ -61,7 +61,7 @@ impl WaitReason {
             ))
         };
         match self {
-            Self::Unknown if nodes.has_line() => Error::Overloaded,
+            Self::Unknown if nodes.has_queued_requests() => Error::Overloaded,
             Self::Unknown => Error::Unavailable(report(Responses::new(nodes.quorum))),
             Self::Others => Error::Contended(report(Responses::not_asked(nodes.quorum))),
             Self::Failed(mut error) => {

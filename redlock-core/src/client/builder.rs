@@ -162,7 +162,7 @@ impl RedlockBuilder {
     /// for every recipe, and for the keys of [cached values](Redlock::get_or_compute).
     ///
     /// Errors, events and listings show resource names without the prefix. In a Redis cluster, the
-    /// prefix `{app}:` puts all locks into one slot.
+    /// prefix `{app}:` puts all locks into one hash slot.
     pub fn key_prefix(mut self, prefix: impl AsRef<str>) -> Self {
         self.key_prefix = prefix.as_ref().into();
         self

@@ -229,12 +229,12 @@ impl<G> Lock<G> {
         })
     }
 
-    /// Checks the settings, and begins a call that observers see.
+    /// Checks the settings, and begins an acquisition that observers see.
     pub(crate) fn begin(&self) -> Result<Waiter, ConfigError> {
         Ok(self.waiter(self.spec()?).observed())
     }
 
-    /// Begins a call: its timeout starts now.
+    /// Begins an acquisition: its timeout starts now.
     pub(crate) fn waiter(&self, spec: LockSpec) -> Waiter {
         let retry = self.retry.unwrap_or(self.client.settings().retry);
         Waiter::new(
@@ -398,7 +398,7 @@ impl<G: LockGuard> Lock<G> {
         let mut spec = self.spec()?;
         spec.token = token;
         let waiter = self.waiter(spec).observed();
-        match waiter.finish(waiter.try_acquire().await) {
+        match waiter.hand_out(waiter.try_acquire().await) {
             Err(Error::Contended(report))
                 if BlockedBy::of(report.responses()) != BlockedBy::SplitVote
                     || BlockedBy::could_be_held(report.responses()) =>
@@ -418,7 +418,7 @@ impl<G: LockGuard> IntoFuture for Lock<G> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let waiter = self.begin()?;
-            waiter.finish(waiter.acquire().await).map(G::from_guard)
+            waiter.hand_out(waiter.acquire().await).map(G::from_guard)
         })
     }
 }

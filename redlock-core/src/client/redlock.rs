@@ -71,7 +71,7 @@ impl Redlock {
             valid_until: None,
             pending: NodeSet::EMPTY,
             restored_by_backup: None,
-            attachment: None,
+            local_lock: None,
         };
         release(&self.client.nodes, Arc::new(lock), spec).await
     }

@@ -1,7 +1,7 @@
 //! Protects the nodes from a client's load: attempts and reads beyond the [`RequestLimit`] wait in
-//! line, before their clocks start. Renewals, releases and marks are sent at once.
+//! the admission queue, before their clocks start. Renewals, releases and marks are sent at once.
 //!
-//! The background task sends the requests of the line, and may always run one. So the line moves
+//! The background task sends the requests of the queue, and may always run one. So the queue moves
 //! even if callers are no longer polled.
 
 use std::{
@@ -26,24 +26,24 @@ use crate::{
 #[derive(Default)]
 pub(super) struct Admission(Mutex<State>);
 
-/// Where a request joins the line.
+/// Where a request joins the queue.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Priority {
-    /// At the front, because it directly follows an earlier request of its call. If each step lined
-    /// up anew, no call would have time for all of them.
+    /// At the front, because it directly follows an earlier request of its acquisition. If each
+    /// step queued anew, no acquisition would have time for all of them.
     NextStep,
     /// At the end.
     Normal,
-    /// At the end, and it leaves the line at this time.
+    /// At the end, and it leaves the queue at this time.
     Until(Moment),
 }
 
 /// The right to send one request to all nodes. Dropping it admits the next.
 ///
 /// It stays with the calls until a majority has answered. A minority that hangs does not keep it.
-pub(crate) struct Slot {
+pub(crate) struct RequestPermit {
     nodes: Arc<Nodes>,
-    is_from_line: bool,
+    is_from_queue: bool,
     /// Set for attempts. The time of a read can include connecting, and includes no commit.
     pub(super) measures_round_trip: bool,
     /// How many requests were running when this one was admitted, including itself.
@@ -55,79 +55,80 @@ pub(crate) struct Slot {
 }
 
 /// The errors of a request that has timed out, if no other was answered meanwhile. The requests in
-/// the line fail with it. Otherwise, each would wait for the timeouts of all earlier ones.
+/// the queue fail with it. Otherwise, each would wait for the timeouts of all earlier ones.
 pub(crate) struct Outage(pub(crate) Vec<(usize, NodeError)>);
 
 #[derive(Default)]
 struct State {
     limit: RequestLimit,
     running: usize,
-    running_from_line: usize,
-    line: BTreeMap<Place, Waiting>,
+    running_from_queue: usize,
+    queue: BTreeMap<QueuePosition, QueuedRequest>,
     arrivals: u64,
     /// When a majority last answered.
     answered_at: Moment,
 }
 
-/// Orders the line: the next steps of calls, and then their first ones, each in order of arrival.
+/// Orders the queue: the next steps of acquisitions, and then their first ones, each in order of
+/// arrival.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct QueuePosition {
     is_first_step: bool,
     arrival: u64,
 }
 
-struct Waiting {
+struct QueuedRequest {
     priority: Priority,
     node_timeout: Duration,
-    slot: oneshot::Sender<Result<Slot, Outage>>,
+    permit: oneshot::Sender<Result<RequestPermit, Outage>>,
 }
 
 impl Nodes {
-    /// Returns a slot if the request need not wait.
-    pub(crate) fn try_admit(self: &Arc<Self>, node_timeout: Duration) -> Option<Slot> {
+    /// Returns a request permit if the request need not wait.
+    pub(crate) fn try_admit(self: &Arc<Self>, node_timeout: Duration) -> Option<RequestPermit> {
         let now = self.now();
         let mut state = self.admission.state();
-        // If there is room, the line has only requests that are being skipped.
+        // If there is room, the queue has only requests that are being skipped.
         let has_room = state.running < state.limit.get();
-        has_room.then(|| state.slot(self, node_timeout, now))
+        has_room.then(|| state.permit(self, node_timeout, now))
     }
 
-    /// Waits in line, and then runs the request in the background.
+    /// Waits in the admission queue, and then runs the request in the background.
     ///
     /// # Errors
     ///
-    /// [`Error::Overloaded`] if the request is still in line at its deadline.
+    /// [`Error::Overloaded`] if the request is still queued at its deadline.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the background task drops the request or its result.
-    pub(crate) async fn run_in_line<F>(
+    pub(crate) async fn run_when_admitted<F>(
         self: &Arc<Self>,
         priority: Priority,
         node_timeout: Duration,
-        request: impl FnOnce(Result<Slot, Outage>) -> F + Send + 'static,
+        request: impl FnOnce(Result<RequestPermit, Outage>) -> F + Send + 'static,
     ) -> Result<F::Output, Error>
     where
         F: Future<Output: Send + 'static> + Send,
     {
-        let (slot, admitted) = oneshot::channel();
+        let (permit, admitted) = oneshot::channel();
         let (mut caller, mut result) = oneshot::channel();
         let nodes = Arc::clone(self);
         self.background.run(async move {
-            let Ok(slot) = admitted.await else { return };
-            let mut request = request(slot).boxed().fuse();
+            let Ok(permit) = admitted.await else { return };
+            let mut request = request(permit).boxed().fuse();
             let unwanted = select_biased! {
                 () = caller.cancellation().fuse() => None,
                 output = request => caller.send(output).err(),
             };
             nodes.background.dispose_of((request, unwanted)).await;
         });
-        let place = self.admission.state().join(Waiting {
+        let position = self.admission.state().join(QueuedRequest {
             priority,
             node_timeout,
-            slot,
+            permit,
         });
-        let leave = || self.admission.state().line.remove(&place);
+        let leave = || self.admission.state().queue.remove(&position);
         let _leaves = scopeguard::guard((), |()| drop(leave()));
         self.admit_next();
         if let Priority::Until(deadline) = priority {
@@ -143,8 +144,8 @@ impl Nodes {
     }
 
     /// Whether requests are waiting to be sent.
-    pub(crate) fn has_line(&self) -> bool {
-        !self.admission.state().line.is_empty()
+    pub(crate) fn has_queued_requests(&self) -> bool {
+        !self.admission.state().queue.is_empty()
     }
 
     fn admit_next(self: &Arc<Self>) {
@@ -155,20 +156,20 @@ impl Nodes {
                 return;
             };
             // Its runtime may have ended.
-            if !next.slot.is_canceled() {
-                let mut slot = state.slot(self, next.node_timeout, now);
-                slot.is_from_line = true;
-                state.running_from_line += 1;
-                // Sending runs a waker, and may drop the slot.
+            if !next.permit.is_canceled() {
+                let mut permit = state.permit(self, next.node_timeout, now);
+                permit.is_from_queue = true;
+                state.running_from_queue += 1;
+                // Sending runs a waker, and may drop the permit.
                 drop(state);
-                drop(next.slot.send(Ok(slot)));
+                drop(next.permit.send(Ok(permit)));
             }
         }
     }
 }
 
-impl Slot {
-    /// Records the first answer of a node. Returns the slot if it is still needed.
+impl RequestPermit {
+    /// Records the first answer of a node. Returns the permit if it is still needed.
     pub(super) fn answered(mut self, node: usize, error: Option<&NodeError>) -> Option<Self> {
         if !self.answered.insert(node) {
             return Some(self);
@@ -214,22 +215,24 @@ impl Slot {
             return;
         }
         state.limit.timed_out();
-        let is_patient = |(_, next): &(_, Waiting)| next.node_timeout > self.node_timeout;
-        let (patient, failed) = mem::take(&mut state.line).into_iter().partition(is_patient);
-        state.line = patient;
+        let is_patient = |(_, next): &(_, QueuedRequest)| next.node_timeout > self.node_timeout;
+        let (patient, failed) = mem::take(&mut state.queue)
+            .into_iter()
+            .partition(is_patient);
+        state.queue = patient;
         drop(state);
         for next in failed.into_values() {
-            drop(next.slot.send(Err(Outage(self.errors.clone()))));
+            drop(next.permit.send(Err(Outage(self.errors.clone()))));
         }
     }
 }
 
-impl Drop for Slot {
+impl Drop for RequestPermit {
     fn drop(&mut self) {
         let mut state = self.nodes.admission.state();
         state.running -= 1;
-        state.running_from_line -= usize::from(self.is_from_line);
-        if !state.line.is_empty() {
+        state.running_from_queue -= usize::from(self.is_from_queue);
+        if !state.queue.is_empty() {
             drop(state);
             self.nodes.admit_next();
         }
@@ -243,40 +246,40 @@ impl Admission {
 }
 
 impl State {
-    fn join(&mut self, request: Waiting) -> Place {
+    fn join(&mut self, request: QueuedRequest) -> QueuePosition {
         self.arrivals += 1;
-        let place = Place {
+        let position = QueuePosition {
             is_first_step: request.priority != Priority::NextStep,
             arrival: self.arrivals,
         };
-        self.line.insert(place, request);
-        place
+        self.queue.insert(position, request);
+        position
     }
 
-    /// Takes the next request out of the line, if there is room for it.
+    /// Takes the next request out of the queue, if there is room for it.
     ///
     /// Callers that would time out before the answer are skipped. Under overload, that is always
     /// true of the oldest ones, and the nodes would work only for callers that have gone.
-    fn take_next(&mut self, now: Moment) -> Option<Waiting> {
-        let must_move = self.running_from_line == 0;
+    fn take_next(&mut self, now: Moment) -> Option<QueuedRequest> {
+        let must_move = self.running_from_queue == 0;
         if !must_move && self.running >= self.limit.get() {
             return None;
         }
-        let has_time = |(_, next): &(&Place, &Waiting)| match next.priority {
+        let has_time = |(_, next): &(&QueuePosition, &QueuedRequest)| match next.priority {
             Priority::Until(deadline) => self.limit.answers_within(deadline.since(now)),
             Priority::NextStep | Priority::Normal => true,
         };
         // If no caller has time, only a new answer can show that the nodes have become faster.
-        let newest = self.line.last_key_value().filter(|_| must_move);
-        let (&place, _) = self.line.iter().find(has_time).or(newest)?;
-        self.line.remove(&place)
+        let newest = self.queue.last_key_value().filter(|_| must_move);
+        let (&position, _) = self.queue.iter().find(has_time).or(newest)?;
+        self.queue.remove(&position)
     }
 
-    fn slot(&mut self, nodes: &Arc<Nodes>, node_timeout: Duration, now: Moment) -> Slot {
+    fn permit(&mut self, nodes: &Arc<Nodes>, node_timeout: Duration, now: Moment) -> RequestPermit {
         self.running += 1;
-        Slot {
+        RequestPermit {
             nodes: Arc::clone(nodes),
-            is_from_line: false,
+            is_from_queue: false,
             measures_round_trip: false,
             concurrent: self.running,
             started: now,

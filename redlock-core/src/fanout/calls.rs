@@ -10,7 +10,7 @@ use futures::{FutureExt, Stream, StreamExt, future::BoxFuture, select_biased};
 use smallvec::SmallVec;
 
 use super::{
-    admission::Slot,
+    admission::RequestPermit,
     fence_bounds::check_counter,
     health::Purpose,
     lock_id::LockId,
@@ -28,13 +28,13 @@ use crate::{
 ///
 /// As a stream, it returns the answers, and ends when all calls have returned or the deadline has
 /// passed. The task that waits for them polls the calls, so no task is spawned. Calls that are
-/// still running when the result is known can be [finished](Self::finish) in the background.
+/// still running when the result is known can be [drained](Self::drain) in the background.
 pub(crate) struct Fanout {
     calls: RequestAndCalls,
     deadline: LazyTimer,
     has_timed_out: bool,
-    /// The slot of an attempt, until a majority has voted.
-    slot: Option<Slot>,
+    /// The request permit of an attempt, until a majority has voted.
+    permit: Option<RequestPermit>,
 }
 
 self_cell::self_cell!(
@@ -112,16 +112,16 @@ impl Nodes {
             calls,
             deadline: self.timer(deadline),
             has_timed_out: false,
-            slot: None,
+            permit: None,
         }
     }
 }
 
 impl Fanout {
-    /// Makes these calls the attempt that was admitted with `slot`.
-    pub(crate) fn in_slot(mut self, mut slot: Slot) -> Self {
-        slot.measures_round_trip = true;
-        self.slot = Some(slot);
+    /// Makes these calls the attempt that was admitted with `permit`.
+    pub(crate) fn with_permit(mut self, mut permit: RequestPermit) -> Self {
+        permit.measures_round_trip = true;
+        self.permit = Some(permit);
         self
     }
 
@@ -167,7 +167,7 @@ impl Fanout {
     /// Stops waiting at `expired_at`, when the lock's keys should have expired. A node that still
     /// has not answered gets one release. Any key that it sets later expires with its TTL. A late
     /// answer postpones `expired_at`, because the node may have set its key only just before.
-    pub(crate) async fn finish(
+    pub(crate) async fn drain(
         mut self,
         mut released: NodeSet,
         mut expired_at: Moment,
@@ -273,9 +273,9 @@ impl Stream for Fanout {
             None
         });
         if let Some(NodeResult { node, result }) = &answer
-            && let Some(slot) = self.slot.take()
+            && let Some(permit) = self.permit.take()
         {
-            self.slot = slot.answered(*node, result.as_ref().err());
+            self.permit = permit.answered(*node, result.as_ref().err());
         }
         if answer.is_some() || self.nodes().is_empty() {
             return Poll::Ready(answer);
@@ -285,8 +285,8 @@ impl Stream for Fanout {
                 self.record_silence();
             }
             self.has_timed_out = true;
-            if let Some(slot) = self.slot.take() {
-                slot.timed_out();
+            if let Some(permit) = self.permit.take() {
+                permit.timed_out();
             }
             None
         })

@@ -9,7 +9,7 @@ use futures::{
 };
 
 use super::{
-    admission::{Outage, Priority, Slot},
+    admission::{Outage, Priority, RequestPermit},
     nodes::Nodes,
 };
 use crate::{
@@ -28,8 +28,8 @@ pub(crate) async fn inspect(
     time_for_others: Duration,
     priority: Priority,
 ) -> Result<Status, Error> {
-    let read = move |nodes: Arc<Nodes>, slot| async move {
-        read_status(&nodes, resource, drift, time_for_others, slot).await
+    let read = move |nodes: Arc<Nodes>, permit| async move {
+        read_status(&nodes, resource, drift, time_for_others, permit).await
     };
     admitted(nodes, priority, read).await
 }
@@ -39,11 +39,11 @@ async fn read_status(
     resource: Resource,
     drift: Drift,
     time_for_others: Duration,
-    slot: Result<Slot, Outage>,
+    permit: Result<RequestPermit, Outage>,
 ) -> Status {
     let started = nodes.now();
     let resources = ResourceSet::from(&resource);
-    let calls = read_keys(nodes, &resources, slot);
+    let calls = read_keys(nodes, &resources, permit);
     let mut state = LockState::Unknown;
     let mut answers = vec![None; nodes.count()];
     // Records each answer, and yields whether the state is known by then.
@@ -102,8 +102,8 @@ pub(crate) async fn read_majority(
     resources: ResourceSet,
     priority: Priority,
 ) -> Result<Vec<(usize, Vec<KeyState>)>, Error> {
-    let read = move |nodes: Arc<Nodes>, slot| async move {
-        let mut answers = read_keys(&nodes, &resources, slot);
+    let read = move |nodes: Arc<Nodes>, permit| async move {
+        let mut answers = read_keys(&nodes, &resources, permit);
         let mut keys = Vec::new();
         let mut errors = Vec::new();
         while let Some((index, answer)) = answers.next().await {
@@ -124,7 +124,7 @@ pub(crate) async fn read_majority(
 async fn admitted<F>(
     nodes: &Arc<Nodes>,
     priority: Priority,
-    read: impl FnOnce(Arc<Nodes>, Result<Slot, Outage>) -> F + Send + 'static,
+    read: impl FnOnce(Arc<Nodes>, Result<RequestPermit, Outage>) -> F + Send + 'static,
 ) -> Result<F::Output, Error>
 where
     F: Future<Output: Send + 'static> + Send,
@@ -133,10 +133,10 @@ where
     let timeout = nodes.longest_node_timeout();
     let owned = Arc::clone(nodes);
     match nodes.try_admit(timeout) {
-        Some(slot) => Ok(read(owned, Ok(slot)).await),
+        Some(permit) => Ok(read(owned, Ok(permit)).await),
         None => {
             nodes
-                .run_in_line(priority, timeout, |slot| read(owned, slot))
+                .run_when_admitted(priority, timeout, |permit| read(owned, permit))
                 .await
         }
     }
@@ -146,10 +146,10 @@ where
 fn read_keys<'a>(
     nodes: &'a Nodes,
     resources: &'a ResourceSet,
-    slot: Result<Slot, Outage>,
+    permit: Result<RequestPermit, Outage>,
 ) -> impl Stream<Item = (usize, Result<Vec<KeyState>, NodeError>)> + Unpin + 'a {
-    let mut slot = match slot {
-        Ok(slot) => Some(slot),
+    let mut permit = match permit {
+        Ok(permit) => Some(permit),
         Err(Outage(errors)) => {
             return stream::iter(errors)
                 .map(|(index, error)| (index, Err(error)))
@@ -170,9 +170,9 @@ fn read_keys<'a>(
     };
     let calls: FuturesUnordered<_> = (0..nodes.count()).map(ask).collect();
     let record = move |(index, key): (usize, Result<_, NodeError>)| {
-        slot = slot
+        permit = permit
             .take()
-            .and_then(|slot| slot.answered(index, key.as_ref().err()));
+            .and_then(|permit| permit.answered(index, key.as_ref().err()));
         (index, key)
     };
     calls.map(record).right_stream()

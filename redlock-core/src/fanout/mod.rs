@@ -16,7 +16,7 @@ mod round_trip;
 mod stored_ticket;
 mod warnings;
 
-pub(crate) use admission::{Outage, Priority, Slot};
+pub(crate) use admission::{Outage, Priority, RequestPermit};
 pub(crate) use background::Background;
 pub(crate) use calls::{Fanout, NodeResult};
 pub(crate) use fence_bounds::check_fence;

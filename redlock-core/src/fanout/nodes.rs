@@ -135,7 +135,7 @@ impl Nodes {
             .map_or(0, |()| u32::from_ne_bytes(bits))
     }
 
-    /// When a call tries again after this failure, or `None` if it gives up.
+    /// When a caller tries again after this failure, or `None` if it gives up.
     pub(crate) fn again_at(
         &self,
         schedule: &mut AttemptSchedule,

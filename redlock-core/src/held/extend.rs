@@ -39,7 +39,7 @@ pub(super) async fn extend_over(
     let started = nodes.now();
     let extension = lock.state().held.extend(ttl, started);
     let extension =
-        extension.map_err(|loss| Error::lost(&id.resources, lock.mark_lost(loss), None))?;
+        extension.map_err(|loss| Error::lost(&id.resources, lock.end_as_lost(loss), None))?;
     // Stop waiting in time to report the loss. An extension does not count once the lock has
     // expired.
     let timeout = nodes.node_timeout(ttl);
@@ -53,7 +53,7 @@ pub(super) async fn extend_over(
     let calls = nodes.send(targets, id, operation, deadline);
     // The calls continue even if this future is dropped.
     let mut running = guard((extension, calls), |(extension, calls)| {
-        finish(route, lock, extension, calls)
+        drain_in_background(route, lock, extension, calls)
     });
     let (extension, calls) = &mut *running;
     let mut errors = Vec::new();
@@ -98,7 +98,7 @@ pub(super) async fn extend_over(
             lock.report_extension(extension, by, old_end, Some(until));
             return Ok(());
         }
-        ExtensionStep::Lost(loss) => Some(lock.mark_lost(loss)),
+        ExtensionStep::Lost(loss) => Some(lock.end_as_lost(loss)),
         // The lock may still be held: another extension has succeeded, or it is being adopted with
         // an unknown expiry.
         ExtensionStep::Unchanged(RoundOutcome::TooLate) => None,
@@ -124,7 +124,12 @@ pub(super) async fn extend_over(
 
 /// Continues the running calls in the background. A node whose request was never sent would forget
 /// the lock before the others.
-fn finish(route: Route, lock: &Arc<GuardState>, mut extension: Extension, calls: Fanout) {
+fn drain_in_background(
+    route: Route,
+    lock: &Arc<GuardState>,
+    mut extension: Extension,
+    calls: Fanout,
+) {
     if calls.nodes().is_empty() {
         return;
     }
@@ -135,9 +140,9 @@ fn finish(route: Route, lock: &Arc<GuardState>, mut extension: Extension, calls:
         answered_late(route, &late, &mut extension, node, response);
         LateResponse::Keep
     };
-    let finish = calls.finish(NodeSet::EMPTY, expired_at, release, decide);
+    let rest = calls.drain(NodeSet::EMPTY, expired_at, release, decide);
     let (nodes, _) = lock.locks.nodes_of(route);
-    nodes.background.run(finish);
+    nodes.background.run(rest);
 }
 
 /// Handles an answer that arrives after the outcome of the extension was decided.
@@ -153,7 +158,7 @@ fn answered_late(
         .held
         .extension_returned(extension, node, response);
     if let Some(loss) = loss {
-        lock.mark_lost(loss);
+        lock.end_as_lost(loss);
     } else {
         restore_key(route, lock, extension);
     }
@@ -184,7 +189,7 @@ fn restore_key(route: Route, lock: &Arc<GuardState>, extension: &mut Extension) 
     let expired_at = lock.state().held.expired_everywhere_at();
     // Restore the fencing counter too, so that these nodes give the next holder a larger token.
     let fence = lock.state().held.fence().map(|fence| fence.before());
-    // No caller waits for these calls, so only the deadline of `finish` matters.
+    // No caller waits for these calls, so only the deadline of `drain` matters.
     let acquire = Operation::Acquire { ttl, fence };
     let calls = nodes.send_from(ticket, targets, &lock.id, acquire, now);
     let late = Arc::clone(lock);
@@ -197,6 +202,6 @@ fn restore_key(route: Route, lock: &Arc<GuardState>, extension: &mut Extension) 
         }
         action
     };
-    let finish = calls.finish(NodeSet::EMPTY, expired_at, release, decide);
-    nodes.background.run(finish);
+    let rest = calls.drain(NodeSet::EMPTY, expired_at, release, decide);
+    nodes.background.run(rest);
 }

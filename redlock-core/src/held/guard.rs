@@ -223,7 +223,7 @@ impl Guard {
     /// If the future is dropped, the release continues in the background.
     pub async fn release(self) -> Release {
         let now = self.state.nodes().now();
-        let targets = self.state.finish(now);
+        let targets = self.state.end_as_released(now);
         let nodes = self.state.nodes();
         let id = &self.state.id;
         if self.state.is_kept(now) {
@@ -247,7 +247,7 @@ impl Guard {
         });
         let spec = self
             .state
-            .release_spec(targets, now, self.state.take_attachment());
+            .release_spec(targets, now, self.state.take_local_lock());
         release(nodes, Arc::clone(id), spec).await
     }
 
@@ -259,9 +259,9 @@ impl Guard {
     #[must_use = "without its lease the lock stays until its ttl is over"]
     pub fn into_lease(self) -> Lease {
         let lease = self.lease();
-        self.state.detach();
+        self.state.end_as_detached();
         // The lock may have been lost after the lease was created.
-        if self.state.loss().is_some() {
+        if self.state.loss_reason().is_some() {
             self.lease()
         } else {
             lease
@@ -315,7 +315,7 @@ impl Drop for Guard {
             return;
         }
         let now = self.state.nodes().now();
-        if let Some(targets) = self.state.finish(now) {
+        if let Some(targets) = self.state.end_as_released(now) {
             self.state.release_in_background(targets, now);
         }
     }
@@ -341,7 +341,7 @@ impl LossSignal {
     /// Dropping the future changes nothing.
     pub async fn lost(&self) -> Option<LossReason> {
         let state = &self.state;
-        while state.check_end().is_none() {
+        while state.end_if_due().is_none() {
             // Have the background task watch the clock too: timers stop while the machine is
             // suspended.
             state.schedule();
@@ -353,7 +353,7 @@ impl LossSignal {
             let expiry = state.nodes().runtime.sleep_until(state.report_loss_at());
             select(signal, expiry).await;
         }
-        state.loss()
+        state.loss_reason()
     }
 
     /// The reason for the loss, or `None` if the lock has not been lost.

@@ -6,7 +6,7 @@ use std::{
 use futures::{FutureExt, channel::oneshot};
 
 use super::{
-    locks::{Attachment, HeldLocks},
+    locks::{AnyLocalLock, HeldLocks},
     release::{ReleaseSpec, RunningRelease},
     renewal::{RenewalKey, Route},
     settings::ValidSettings,
@@ -43,7 +43,7 @@ pub(crate) struct State {
     end_signal: DropSignal,
     /// Whether to notice the expiry in time even if the lock is not renewed.
     is_watched: bool,
-    attachment: Option<Attachment>,
+    local_lock: Option<AnyLocalLock>,
 }
 
 /// The renewal of a lock on one [`Route`].
@@ -93,7 +93,7 @@ impl GuardState {
                 progress_due: None,
                 end_signal: DropSignal::default(),
                 is_watched: false,
-                attachment: None,
+                local_lock: None,
             }),
         });
         // The random bits of the token save a system call.
@@ -131,9 +131,9 @@ impl GuardState {
         }
     }
 
-    /// Keeps `attachment` until the lock ends.
-    pub(crate) fn attach(&self, attachment: Attachment) {
-        self.state().attachment = Some(attachment);
+    /// Keeps `local_lock` until the lock ends.
+    pub(crate) fn keep_local_lock(&self, local_lock: AnyLocalLock) {
+        self.state().local_lock = Some(local_lock);
     }
 
     /// Makes the background task notice the expiry of the lock, even if its guard was leaked and
@@ -176,15 +176,15 @@ impl GuardState {
     }
 
     /// How the lock has ended, if it has. Reads the clock, and marks an expired lock as lost.
-    pub(crate) fn check_end(self: &Arc<Self>) -> Option<LockEnd> {
+    pub(crate) fn end_if_due(self: &Arc<Self>) -> Option<LockEnd> {
         let now = self.nodes().now();
         let loss = self.state().held.expire(now, self.settings.report_early);
         if let Some(loss) = loss {
-            self.mark_lost(loss);
+            self.end_as_lost(loss);
         }
         if self.end().is_none() && self.state().progress_due.is_some_and(|due| due <= now) {
             let loss = self.state().held.mark_lost(LossReason::NoProgress);
-            self.mark_lost(loss);
+            self.end_as_lost(loss);
         }
         self.end()
     }
@@ -198,13 +198,14 @@ impl GuardState {
         }
     }
 
-    /// How the lock ended, if it has. Unlike `check_end`, this does not check the clock for expiry.
+    /// How the lock ended, if it has. Unlike `end_if_due`, this does not check the clock for
+    /// expiry.
     pub(crate) fn end(&self) -> Option<LockEnd> {
         self.state().held.end()
     }
 
     /// Why the lock was lost, if it was. This does not check the clock for expiry.
-    pub(crate) fn loss(&self) -> Option<LossReason> {
+    pub(crate) fn loss_reason(&self) -> Option<LossReason> {
         let LockEnd::Lost(reason) = self.end()? else {
             return None;
         };
@@ -213,13 +214,13 @@ impl GuardState {
 
     /// Why the lock was lost, if it was. Reads the clock, and marks an expired lock as lost.
     pub(super) fn check_loss(self: &Arc<Self>) -> Option<LossReason> {
-        self.check_end()?;
-        self.loss()
+        self.end_if_due()?;
+        self.loss_reason()
     }
 
     /// Reports the loss, and releases the remaining keys when the validity and the grace have passed.
-    pub(super) fn mark_lost(self: &Arc<Self>, loss: Loss) -> LossReason {
-        let attachment = self.take_attachment();
+    pub(super) fn end_as_lost(self: &Arc<Self>, loss: Loss) -> LossReason {
+        let local_lock = self.take_local_lock();
         if !loss.release.is_empty() {
             let grace = self.locks.settings.grace;
             let now = self.nodes().now();
@@ -230,7 +231,7 @@ impl GuardState {
             };
             let start = self.keep_until.max(ended.after(grace));
             // The release starts before the notification, because notified tasks may wait for it.
-            let release = self.release_after(start, loss.release, attachment);
+            let release = self.release_after(start, loss.release, local_lock);
             self.nodes().background.run(release);
         }
         self.notify_end(self.state());
@@ -239,7 +240,7 @@ impl GuardState {
 
     /// Marks the lock as released. Returns the nodes to send the release to, or `None` if the lock
     /// had already ended.
-    pub(crate) fn finish(&self, now: Moment) -> Option<NodeSet> {
+    pub(crate) fn end_as_released(&self, now: Moment) -> Option<NodeSet> {
         // The program may end before its renewal task runs again.
         self.locks.renewals.warn_if_late();
         let mut state = self.state();
@@ -253,11 +254,11 @@ impl GuardState {
     }
 
     /// Detaches the lock, which stays held without this guard.
-    pub(super) fn detach(&self) {
+    pub(super) fn end_as_detached(&self) {
         let mut state = self.state();
         state.held.detach();
         self.notify_end(state);
-        drop(self.take_attachment());
+        drop(self.take_local_lock());
     }
 
     /// Records that a reset deleted `tokens` on `nodes`. Marks the lock as lost if that cost it its
@@ -269,13 +270,13 @@ impl GuardState {
         let loss = self.state().held.tokens_removed(targets);
         if let Some(loss) = loss {
             // The next task need not wait for the release of the remaining keys.
-            drop(self.take_attachment());
-            self.mark_lost(loss);
+            drop(self.take_local_lock());
+            self.end_as_lost(loss);
         }
     }
 
-    pub(super) fn take_attachment(&self) -> Option<Attachment> {
-        self.state().attachment.take()
+    pub(super) fn take_local_lock(&self) -> Option<AnyLocalLock> {
+        self.state().local_lock.take()
     }
 
     /// Whether the minimum hold time has yet to pass.
@@ -285,8 +286,8 @@ impl GuardState {
 
     /// Releases these nodes in the background, when the minimum hold time has passed.
     pub(crate) fn release_in_background(self: &Arc<Self>, targets: NodeSet, now: Moment) {
-        let attachment = self.take_attachment();
-        let release = self.release_after(self.keep_until, targets, attachment);
+        let local_lock = self.take_local_lock();
+        let release = self.release_after(self.keep_until, targets, local_lock);
         let background = &self.nodes().background;
         if self.is_kept(now) {
             // If the program exits before the minimum hold time is over, the keys are left to
@@ -301,9 +302,9 @@ impl GuardState {
         self: &Arc<Self>,
         start: Moment,
         targets: NodeSet,
-        attachment: Option<Attachment>,
+        local_lock: Option<AnyLocalLock>,
     ) -> impl Future<Output = ()> + Send + 'static + use<> {
-        let mut spec = self.release_spec(targets, start, attachment);
+        let mut spec = self.release_spec(targets, start, local_lock);
         let nodes = Arc::clone(self.nodes());
         let id = Arc::clone(&self.id);
         async move {
@@ -323,7 +324,7 @@ impl GuardState {
         &self,
         targets: NodeSet,
         now: Moment,
-        attachment: Option<Attachment>,
+        local_lock: Option<AnyLocalLock>,
     ) -> ReleaseSpec {
         let restored = self.state().of(Route::Backup).restored;
         let backup = self.locks.backup.as_ref().filter(|_| !restored.is_empty());
@@ -341,7 +342,7 @@ impl GuardState {
                 .difference(targets),
             restored_by_backup: backup.map(|backup| (Arc::clone(&backup.nodes), restored)),
             node_timeout,
-            attachment,
+            local_lock,
         }
     }
 

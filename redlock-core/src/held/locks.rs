@@ -48,6 +48,7 @@ impl Backup {
     }
 }
 
-/// A value that a lock keeps until it has ended, and the outcome of its release is known. Dropping
-/// it lets the next task of this process acquire the lock.
-pub(crate) type Attachment = Arc<dyn Send + Sync>;
+/// The local lock, which keeps the other tasks of this process waiting. A held lock drops it when
+/// it has ended, and the outcome of its release is known. The type is erased because this folder
+/// does not know about waiters.
+pub(crate) type AnyLocalLock = Arc<dyn Send + Sync>;

@@ -145,7 +145,7 @@ impl RenewalQueue {
             budget.spend().await;
             let now = runtime.now();
             for ((_, number), lock) in self.take_due(now) {
-                if lock.check_end().is_some() {
+                if lock.end_if_due().is_some() {
                     continue;
                 }
                 if lock.needs_renewal(self.route, now) {
@@ -289,7 +289,7 @@ impl GuardState {
             return false;
         };
         let now = self.nodes().now();
-        if self.check_end().is_some() || !self.needs_renewal(route, now) {
+        if self.end_if_due().is_some() || !self.needs_renewal(route, now) {
             return false;
         }
         // Schedule a retry first, in case this renewal panics or its runtime shuts down. It is due

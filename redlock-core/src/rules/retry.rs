@@ -144,7 +144,8 @@ impl Default for Retry {
     }
 }
 
-/// Decides after each failure when a call tries again, or that it gives up, by a [`Retry`] policy.
+/// Decides after each failure when a caller tries again, or that it gives up, by a [`Retry`]
+/// policy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct AttemptSchedule {
     retry: Retry,
@@ -159,7 +160,7 @@ pub struct AttemptSchedule {
     was_answered: bool,
 }
 
-/// What a failed request means for the call that has made it.
+/// What a failed request means for the caller that has made it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FailureClass {
     /// The nodes work, but another client has the lock, or they cannot vote yet.
@@ -198,7 +199,7 @@ impl AttemptSchedule {
 
     /// Returns when to try again after this failure, or `None` to give up.
     ///
-    /// A failure during a pause does not count as an attempt. So calls that share their requests
+    /// A failure during a pause does not count as an attempt. So callers that share their requests
     /// can all report each failure, and each gives up by its own policy.
     pub fn again_at(&mut self, failure: FailureClass, now: Moment, random: u32) -> Option<Moment> {
         let longest_outage = match (failure, self.retry.limit) {

@@ -32,7 +32,7 @@ impl RuntimeThread {
         if let Some(runtime) = self.0.get() {
             return Ok(runtime);
         }
-        let runtime = Slot::of(process::id()).thread()?;
+        let runtime = Entry::of(process::id()).thread()?;
         Ok(self.0.get_or_init(|| runtime))
     }
 
@@ -52,17 +52,17 @@ impl RuntimeThread {
     }
 }
 
-/// Where a process finds its thread. A forked child adds a slot of its own, because it inherits
-/// its parent's slot without the thread, and perhaps with the mutex locked.
-struct Slot {
+/// Where a process finds its thread. A forked child adds an entry of its own, because it inherits
+/// its parent's entry without the thread, and perhaps with the mutex locked.
+struct Entry {
     process: u32,
     running: Mutex<Option<Handle>>,
     next: OnceLock<Box<Self>>,
 }
 
-impl Slot {
+impl Entry {
     fn of(process: u32) -> &'static Self {
-        static FIRST: OnceLock<Box<Slot>> = OnceLock::new();
+        static FIRST: OnceLock<Box<Entry>> = OnceLock::new();
         let new = || {
             Box::new(Self {
                 process,
@@ -70,11 +70,11 @@ impl Slot {
                 next: OnceLock::new(),
             })
         };
-        let mut slot = FIRST.get_or_init(new);
-        while slot.process != process {
-            slot = slot.next.get_or_init(new);
+        let mut entry = FIRST.get_or_init(new);
+        while entry.process != process {
+            entry = entry.next.get_or_init(new);
         }
-        slot
+        entry
     }
 
     /// Returns the runtime of the thread, and starts it if necessary.
@@ -110,10 +110,10 @@ mod tests {
     /// A real fork would need unsafe code, so this uses IDs that no process has.
     #[test]
     fn a_forked_child_needs_neither_the_thread_nor_the_mutex_of_its_parent() {
-        let parent = Slot::of(u32::MAX);
+        let parent = Entry::of(u32::MAX);
         let of_parent = parent.thread().unwrap();
         let _locked_during_the_fork = locked(&parent.running);
-        let child = || Slot::of(u32::MAX - 1).thread().unwrap();
+        let child = || Entry::of(u32::MAX - 1).thread().unwrap();
         let of_child = child();
         assert_ne!(of_child.id(), of_parent.id());
         assert_eq!(of_child.id(), child().id());

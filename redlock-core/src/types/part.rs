@@ -9,11 +9,11 @@ use super::{ConfigError, Resource, ResourceSet};
 pub enum Part {
     /// The permit of a semaphore with this number.
     Permit(usize),
-    /// The lock at which the processes that wait for a semaphore line up.
+    /// The lock at which the processes that wait for a semaphore queue.
     Gate,
     /// The permit of a reader with this number. A writer holds all of them.
     Reader(usize),
-    /// The lock at which the processes that wait for a reader-writer lock line up.
+    /// The lock at which the processes that wait for a reader-writer lock queue.
     RwGate,
     /// The lock that is held while a cached value is computed.
     Compute,
@@ -90,7 +90,7 @@ impl ResourceSet {
 }
 
 /// The part of a key between the first `{` and the next `}`, unless it is empty. It alone decides
-/// the key's slot in a cluster.
+/// the key's hash slot in a cluster.
 #[must_use]
 pub fn hash_tag(key: &str) -> Option<&str> {
     let (_, after_brace) = key.split_once('{')?;

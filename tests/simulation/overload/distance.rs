@@ -27,7 +27,7 @@ fn a_round_trip_that_rises_to_400_ms_costs_no_rate() {
     check([400 * MS; 2], |client| client);
 }
 
-/// Such callers are skipped in the line, and must not keep later ones out.
+/// Such callers are skipped in the admission queue, and must not keep later ones out.
 #[test]
 fn callers_with_time_for_only_one_round_trip_keep_their_rate() {
     check([400 * MS; 2], |client| client.timeout(500 * MS));

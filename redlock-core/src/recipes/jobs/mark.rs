@@ -174,7 +174,7 @@ impl Mark {
     /// Whether any host has set the mark.
     pub(super) async fn read(&self, call: &Waiter) -> Result<bool, Error> {
         let reads = try_join_all(self.candidates.iter().map(|key| call.inspect(key)));
-        let keys = call.within_timeout(reads).await?;
+        let keys = call.run_step(reads).await?;
         // One node is enough: nothing sets a key before the job has ended.
         for node in keys.iter().flat_map(Status::nodes) {
             if matches!(node.answer(), Ok(KeyState::Held { token, .. }) if self.is_of_this_run(token))
@@ -313,7 +313,7 @@ async fn store_mark(nodes: &Arc<Nodes>, mark: &LockId, ttl: Ttl) -> Result<(), E
             let keep = |_, _| LateResponse::Keep;
             nodes
                 .background
-                .run(calls.finish(NodeSet::EMPTY, deadline, release, keep));
+                .run(calls.drain(NodeSet::EMPTY, deadline, release, keep));
             return Ok(());
         }
     }

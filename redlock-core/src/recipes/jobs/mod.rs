@@ -289,12 +289,12 @@ async fn acquire_unless_done(call: &Waiter, mark: &Mark) -> Result<Option<Guard>
             return Ok(Some(guard));
         }
         // After the timeout, the release continues in the background.
-        drop(call.within_timeout(guard.release().map(Ok)).await);
+        drop(call.run_step(guard.release().map(Ok)).await);
         let Err(error) = is_done else { return Ok(None) };
         let Some(again_at) = nodes.again_at(&mut schedule, error.class()) else {
             return Err(error);
         };
-        if call.until_timeout(nodes.timer(again_at)).await.is_none() {
+        if call.wait_for(nodes.timer(again_at)).await.is_none() {
             return Err(call.timed_out(error));
         }
     }
@@ -303,7 +303,7 @@ async fn acquire_unless_done(call: &Waiter, mark: &Mark) -> Result<Option<Guard>
 /// Waits for the job's lock, after the mark has been read.
 async fn acquire_next(call: &Waiter) -> Result<Guard, Error> {
     let call = call.next_step().observed();
-    call.finish(call.acquire().await)
+    call.hand_out(call.acquire().await)
 }
 
 /// A lock with this TTL survives a restart of its server that takes half a minute.

@@ -96,7 +96,7 @@ impl RwLock {
             {
                 report.action = Action::Read;
             }
-            call.finish(result)
+            call.hand_out(result)
         }
     }
 
@@ -114,7 +114,7 @@ impl RwLock {
         let this = self.clone();
         async move {
             let call = this.permits.begin(Demand::Any(1))?;
-            unless_contended(call.finish(this.permits.try_unless_closed(&call).await))
+            unless_contended(call.hand_out(this.permits.try_unless_closed(&call).await))
         }
     }
 
@@ -132,7 +132,7 @@ impl RwLock {
         let this = self.clone();
         async move {
             let call = this.permits.begin(Demand::All)?;
-            call.finish(this.wait_to_write(&call).await)
+            call.hand_out(this.wait_to_write(&call).await)
         }
     }
 

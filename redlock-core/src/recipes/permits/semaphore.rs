@@ -84,7 +84,7 @@ impl Semaphore {
         async move {
             let call = this.begin()?;
             let guards = this.acquire_permits(&call, 1).await;
-            call.finish(guards.map(only))
+            call.hand_out(guards.map(only))
         }
     }
 
@@ -103,7 +103,7 @@ impl Semaphore {
         let this = self.clone();
         async move {
             let call = this.begin()?;
-            unless_contended(call.finish(this.permits.try_acquire(&call).await))
+            unless_contended(call.hand_out(this.permits.try_acquire(&call).await))
         }
     }
 
@@ -131,7 +131,7 @@ impl Semaphore {
             let call = this.begin()?;
             let guards = match this.acquire_permits(&call, permits).await {
                 Ok(guards) => guards,
-                Err(error) => return call.finish(Err(error)).map(|guard| vec![guard]),
+                Err(error) => return call.hand_out(Err(error)).map(|guard| vec![guard]),
             };
             // Observers see one call for each permit.
             let mut first = Some(call);
@@ -140,7 +140,7 @@ impl Semaphore {
                     Some(call) => call,
                     None => this.begin()?,
                 };
-                call.finish(Ok(guard))
+                call.hand_out(Ok(guard))
             };
             guards.into_iter().map(report).collect()
         }

@@ -45,7 +45,7 @@ impl Watch {
         callers: &Arc<Callers>,
         permits: impl Iterator<Item = ProcessWaiter>,
     ) -> Self {
-        let free = permits.map(|permit| (permit.call().nodes().count(), permit));
+        let free = permits.map(|permit| (permit.acquisition().nodes().count(), permit));
         Self::with_free(callers, free.collect())
     }
 
@@ -55,10 +55,10 @@ impl Watch {
         permits: impl Iterator<Item = ProcessWaiter>,
     ) -> Self {
         let permits: Vec<_> = permits.collect();
-        let calls = permits.iter().map(ProcessWaiter::call).collect();
+        let calls = permits.iter().map(ProcessWaiter::acquisition).collect();
         let counts = read_permits(calls).await;
         let if_free = |permit: ProcessWaiter| {
-            let count = *counts.get(permit.call().spec.resources.first())?;
+            let count = *counts.get(permit.acquisition().spec.resources.first())?;
             (count > 0).then_some((count, permit))
         };
         Self::with_free(callers, permits.into_iter().filter_map(if_free).collect())
@@ -74,7 +74,7 @@ impl Watch {
 
     /// The number of permits that are free on all nodes that have answered.
     pub(super) fn free_count(&self) -> usize {
-        let majority = |permit: &ProcessWaiter| permit.call().nodes().quorum.majority();
+        let majority = |permit: &ProcessWaiter| permit.acquisition().nodes().quorum.majority();
         self.free
             .iter()
             .filter(|(nodes, permit)| *nodes >= majority(permit))
@@ -118,8 +118,9 @@ impl Watch {
             match result {
                 Ok(guard) => {
                     granted(&request, guard);
-                    self.taken
-                        .push(until_unused_and_free(callers, permit.call().next_step()).boxed());
+                    self.taken.push(
+                        until_unused_and_free(callers, permit.acquisition().next_step()).boxed(),
+                    );
                 }
                 Err(refusal) if refusal.is_contended() => {
                     self.taken
