@@ -1,6 +1,7 @@
 //! Acquires a lock: one attempt, and waiting between attempts.
 //!
-//! An acquisition is a [`Waiter`]. It passes two queues:
+//! An acquisition is a [`Waiter`]. It either [tries](try_acquire) or [waits](wait). One that waits
+//! passes two queues:
 //!
 //! 1. **The tasks of this process** queue in memory: [`task_queue`]. The first task has the
 //!    [`LocalLock`](task_queue::LocalLock). Only that task contacts the nodes, and it keeps the
@@ -29,12 +30,15 @@
 //! | end the acquisition, which starts the renewal | [`Waiter::hand_out`] |
 
 mod attempt;
+mod long_wait;
 mod process_queue;
 mod process_state;
 mod spec;
 mod subscriptions;
 mod task_queue;
 mod trace;
+mod try_acquire;
+mod wait;
 mod waiter;
 
 pub(crate) use process_queue::ProcessWaiter;

@@ -3,11 +3,10 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt, channel::oneshot};
+use futures::channel::oneshot;
 
 use super::{
     locks::{AnyLocalLock, HeldLocks},
-    release::{ReleaseSpec, RunningRelease},
     renewal::{RenewalKey, Route},
     settings::ValidSettings,
 };
@@ -136,6 +135,10 @@ impl GuardState {
         self.state().local_lock = Some(local_lock);
     }
 
+    pub(super) fn take_local_lock(&self) -> Option<AnyLocalLock> {
+        self.state().local_lock.take()
+    }
+
     /// Makes the background task notice the expiry of the lock, even if its guard was leaked and
     /// nothing renews it.
     pub(crate) fn watch_expiry(self: &Arc<Self>) {
@@ -175,20 +178,6 @@ impl GuardState {
         valid_until.before(self.settings.report_early)
     }
 
-    /// How the lock has ended, if it has. Reads the clock, and marks an expired lock as lost.
-    pub(crate) fn end_if_due(self: &Arc<Self>) -> Option<LockEnd> {
-        let now = self.nodes().now();
-        let loss = self.state().held.expire(now, self.settings.report_early);
-        if let Some(loss) = loss {
-            self.end_as_lost(loss);
-        }
-        if self.end().is_none() && self.state().progress_due.is_some_and(|due| due <= now) {
-            let loss = self.state().held.mark_lost(LossReason::NoProgress);
-            self.end_as_lost(loss);
-        }
-        self.end()
-    }
-
     /// Ends the lock after `timeout`, unless this is called again before.
     pub(crate) fn expect_progress(self: &Arc<Self>, timeout: Duration) {
         let due = self.nodes().now().after(timeout);
@@ -210,6 +199,29 @@ impl GuardState {
             return None;
         };
         Some(reason)
+    }
+
+    /// Returns a future that resolves when the lock ends, or `None` if it has already ended.
+    pub(super) fn subscribe_end(&self) -> Option<oneshot::Receiver<()>> {
+        let mut state = self.state();
+        if state.held.end().is_some() {
+            return None;
+        }
+        Some(state.end_signal.subscribe())
+    }
+
+    /// How the lock has ended, if it has. Reads the clock, and marks an expired lock as lost.
+    pub(crate) fn end_if_due(self: &Arc<Self>) -> Option<LockEnd> {
+        let now = self.nodes().now();
+        let loss = self.state().held.expire(now, self.settings.report_early);
+        if let Some(loss) = loss {
+            self.end_as_lost(loss);
+        }
+        if self.end().is_none() && self.state().progress_due.is_some_and(|due| due <= now) {
+            let loss = self.state().held.mark_lost(LossReason::NoProgress);
+            self.end_as_lost(loss);
+        }
+        self.end()
     }
 
     /// Why the lock was lost, if it was. Reads the clock, and marks an expired lock as lost.
@@ -273,86 +285,6 @@ impl GuardState {
             drop(self.take_local_lock());
             self.end_as_lost(loss);
         }
-    }
-
-    pub(super) fn take_local_lock(&self) -> Option<AnyLocalLock> {
-        self.state().local_lock.take()
-    }
-
-    /// Whether the minimum hold time has yet to pass.
-    pub(super) fn is_kept(&self, now: Moment) -> bool {
-        now < self.keep_until
-    }
-
-    /// Releases these nodes in the background, when the minimum hold time has passed.
-    pub(crate) fn release_in_background(self: &Arc<Self>, targets: NodeSet, now: Moment) {
-        let local_lock = self.take_local_lock();
-        let release = self.release_after(self.keep_until, targets, local_lock);
-        let background = &self.nodes().background;
-        if self.is_kept(now) {
-            // If the program exits before the minimum hold time is over, the keys are left to
-            // expire.
-            background.run(release);
-        } else {
-            background.release(&self.id, release.boxed());
-        }
-    }
-
-    fn release_after(
-        self: &Arc<Self>,
-        start: Moment,
-        targets: NodeSet,
-        local_lock: Option<AnyLocalLock>,
-    ) -> impl Future<Output = ()> + Send + 'static + use<> {
-        let mut spec = self.release_spec(targets, start, local_lock);
-        let nodes = Arc::clone(self.nodes());
-        let id = Arc::clone(&self.id);
-        async move {
-            spec.started = nodes.now();
-            if start > spec.started {
-                nodes.runtime.sleep_until(start).await;
-                spec.started = nodes.now();
-            }
-            RunningRelease::start(&nodes, &id, spec)
-                .complete(nodes, id)
-                .await;
-        }
-    }
-
-    /// Builds the parameters for a release on these nodes that starts at `now`.
-    pub(super) fn release_spec(
-        &self,
-        targets: NodeSet,
-        now: Moment,
-        local_lock: Option<AnyLocalLock>,
-    ) -> ReleaseSpec {
-        let restored = self.state().of(Route::Backup).restored;
-        let backup = self.locks.backup.as_ref().filter(|_| !restored.is_empty());
-        let held = &self.state().held;
-        let was_valid = held.end() == Some(LockEnd::Released);
-        let node_timeout = self.nodes().node_timeout(self.settings.ttl);
-        ReleaseSpec {
-            targets,
-            started: now,
-            expired_at: held.expired_everywhere_at(),
-            valid_until: was_valid.then(|| held.valid_until()),
-            pending: held
-                .pending()
-                .union(held.may_have_key())
-                .difference(targets),
-            restored_by_backup: backup.map(|backup| (Arc::clone(&backup.nodes), restored)),
-            node_timeout,
-            local_lock,
-        }
-    }
-
-    /// Returns a future that resolves when the lock ends, or `None` if it has already ended.
-    pub(super) fn subscribe_end(&self) -> Option<oneshot::Receiver<()>> {
-        let mut state = self.state();
-        if state.held.end().is_some() {
-            return None;
-        }
-        Some(state.end_signal.subscribe())
     }
 
     /// Notifies waiting tasks and observers that the lock has ended. Unlocks the mutex first,

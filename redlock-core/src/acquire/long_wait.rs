@@ -1,0 +1,77 @@
+//! Reports long waits to observers.
+
+use std::{
+    convert::Infallible,
+    future::pending,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use futures::lock::Mutex;
+
+use super::waiter::Waiter;
+use crate::{
+    events::EventKind,
+    types::{Holder, Moment},
+};
+
+/// How long an acquisition waits before each report to observers.
+pub(super) const LONG_WAIT: Duration = Duration::from_secs(30);
+
+/// What the long waits of this process for one lock have in common.
+#[derive(Default)]
+struct LongWaits {
+    has_warned: AtomicBool,
+    holder: Mutex<(Moment, Option<Holder>)>,
+}
+
+impl Waiter {
+    /// Regularly reports a long wait and the holder of the lock to observers. Of the acquisitions
+    /// of this process that wait together, only one warns, and only once.
+    pub(super) async fn report_long_wait(&self) -> Infallible {
+        let nodes = self.nodes();
+        let resources = &self.spec.resources;
+        let shared = nodes.warned.long_waits.get::<LongWaits>(resources.first());
+        let has_warned = &shared.has_warned;
+        let mut time = LONG_WAIT;
+        while self.spec.trace.is_on() || !has_warned.load(Ordering::Relaxed) {
+            let holder = self.recent_holder(&shared).await;
+            let holder = holder.as_ref();
+            let held_for = holder.and_then(Holder::held_for).unwrap_or(time);
+            let looks_wrong = self.may_warn() && held_for >= self.spec.expected_hold;
+            let kind = EventKind::LongWait {
+                time,
+                holder,
+                is_warning: looks_wrong && !has_warned.swap(true, Ordering::Relaxed),
+            };
+            nodes.observers.emit(resources, None, kind);
+            self.sleep(LONG_WAIT).await;
+            time = time.saturating_add(LONG_WAIT);
+        }
+        pending().await
+    }
+
+    pub(super) fn may_warn(&self) -> bool {
+        self.spec.expected_hold < Duration::MAX && self.nodes().observers.want_warnings()
+    }
+
+    /// Reads the holder, unless another acquisition has just done so.
+    async fn recent_holder(&self, shared: &LongWaits) -> Option<Holder> {
+        let (read_again_at, holder) = &mut *shared.holder.lock().await;
+        if *read_again_at <= self.nodes().now() {
+            *holder = self.find_holder().await;
+            *read_again_at = self.nodes().now().after(Duration::from_secs(1));
+        }
+        holder.clone()
+    }
+
+    /// The holder of the first resource that has one.
+    async fn find_holder(&self) -> Option<Holder> {
+        for resource in &self.spec.resources {
+            if let Some(holder) = self.inspect(resource).await.ok()?.holder {
+                return Some(holder);
+            }
+        }
+        None
+    }
+}

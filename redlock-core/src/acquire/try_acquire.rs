@@ -1,0 +1,91 @@
+//! Acquires a lock without waiting for its holder.
+
+use futures::{FutureExt, select_biased};
+
+use super::{task_queue::LocalLock, waiter::Waiter};
+use crate::{
+    held::Guard,
+    outcome::{Error, Report},
+    rules::{BlockedBy, split_backoff},
+    types::Moment,
+};
+
+impl Waiter {
+    /// Makes an attempt, and repeats it if competing clients have split the votes.
+    pub(crate) async fn try_acquire(&self) -> Result<Guard, Error> {
+        let mut split_vote = None;
+        match self.run_step(self.until_decided(&mut split_vote)).await {
+            Err(timeout @ Error::TimedOut { .. }) => {
+                Err(split_vote.map_or(timeout, Error::Contended))
+            }
+            result => result,
+        }
+    }
+
+    /// Whether a task of this process is releasing the lock.
+    pub(crate) fn is_releasing(&self) -> bool {
+        self.queues
+            .is_releasing(&self.spec.resources, self.nodes().now())
+    }
+
+    /// The attempts of [`try_acquire`](Self::try_acquire). Records the last split vote.
+    async fn until_decided(&self, split_vote: &mut Option<Box<Report>>) -> Result<Guard, Error> {
+        let nodes = self.nodes();
+        // A token chosen by the caller must not be reused, so it gets no retries.
+        let may_retry = self.spec.token.is_none();
+        // A silent node may have the key of a holder. All attempts together wait this long for it.
+        let node_timeout = nodes.node_timeout(self.spec.settings.ttl);
+        let mut wait_ends: Option<Moment> = None;
+        let mut splits = 0;
+        loop {
+            let mut local_lock = self.try_enter_queue();
+            if local_lock.is_none() && self.is_releasing() {
+                local_lock = self.wait_for_release().await;
+            }
+            let time_left = wait_ends.map_or(node_timeout, |end| end.since(nodes.now()));
+            let split_timeout = may_retry.then(|| nodes.rtt.split_timeout(splits).min(time_left));
+            let report = match self.attempt(split_timeout).await {
+                Ok(guard) => {
+                    if let Some(local_lock) = local_lock {
+                        local_lock.give_to(&guard);
+                    }
+                    return Ok(guard);
+                }
+                Err(Error::Contended(report))
+                    if BlockedBy::of(report.responses()) == BlockedBy::SplitVote =>
+                {
+                    report
+                }
+                Err(error) => return Err(error),
+            };
+            drop(local_lock);
+            let now = nodes.now();
+            let has_waited = *wait_ends.get_or_insert(now.after(node_timeout)) <= now;
+            let may_be_held = has_waited && BlockedBy::could_be_held(report.responses());
+            if !may_retry || may_be_held || splits == MAX_SPLIT_VOTES {
+                return Err(Error::Contended(report));
+            }
+            *split_vote = Some(report);
+            splits += 1;
+            let pause = split_backoff(nodes.rtt.round_trip(), splits, nodes.random_u32());
+            self.sleep(pause).await;
+        }
+    }
+
+    /// Waits until a task of this process has released the lock, and returns the local lock. A
+    /// dropped guard releases its lock in the background, which takes only a moment.
+    async fn wait_for_release(&self) -> Option<LocalLock> {
+        let mut task = match self.queues.enter(&self.spec.resources) {
+            Ok(local_lock) => return Some(local_lock),
+            Err(task) => task,
+        };
+        select_biased! {
+            local_lock = &mut task.local_lock => local_lock.ok(),
+            () = self.sleep(self.nodes().node_timeout(self.spec.settings.ttl)).fuse() => None,
+        }
+    }
+}
+
+/// The maximum number of retries after split votes. Competing clients need far fewer, but the votes
+/// can stay split if one of them has crashed.
+const MAX_SPLIT_VOTES: u32 = 12;

@@ -1,0 +1,168 @@
+//! Acquires a lock with waiting: first for the local lock, and then at the nodes.
+
+use std::{pin::pin, sync::Arc, thread, time::Duration};
+
+use futures::{FutureExt, select_biased};
+use scopeguard::ScopeGuard;
+
+use super::{
+    process_queue::ProcessWaiter,
+    process_state::InheritedWait,
+    task_queue::{LocalLock, QueuedTask},
+    waiter::Waiter,
+};
+use crate::{
+    held::Guard,
+    outcome::Error,
+    rules::{AttemptSchedule, FailureClass},
+};
+
+impl Waiter {
+    /// Waits for the lock, and acquires it.
+    pub(crate) async fn acquire(&self) -> Result<Guard, Error> {
+        if self.has_no_time() {
+            let result = self.try_acquire().boxed().await;
+            return result.map_err(|error| self.timed_out(error));
+        }
+        let local_lock = match self.queues.enter(&self.spec.resources) {
+            Ok(local_lock) => local_lock,
+            Err(task) => return self.wait(Err(task), None).await,
+        };
+        let result = {
+            let attempt = pin!(self.attempt(Some(self.nodes().rtt.split_timeout(0))));
+            self.run_step(local_lock.watched(attempt)).await
+        };
+        match result {
+            Ok(guard) => {
+                local_lock.give_to(&guard);
+                Ok(guard)
+            }
+            Err(timeout @ Error::TimedOut { .. }) => Err(timeout),
+            Err(failure) => {
+                local_lock.process().record_failure(&failure);
+                self.wait(Ok(local_lock), Some(failure)).await
+            }
+        }
+    }
+
+    /// Waits until no other task of this process holds or wants the lock. This ignores the timeout.
+    pub(crate) async fn first_in_process(&self) -> Result<ProcessWaiter, Error> {
+        let local_lock = match self.queues.enter(&self.spec.resources) {
+            Ok(local_lock) => local_lock,
+            Err(task) => self.wait_in_queue(task, &mut self.schedule()).await?,
+        };
+        Ok(ProcessWaiter::with_local_lock(self.clone(), local_lock))
+    }
+
+    /// Like [`first_in_process`](Self::first_in_process), but does not wait.
+    pub(crate) fn try_first_in_process(&self) -> Option<ProcessWaiter> {
+        let local_lock = self.try_enter_queue()?;
+        Some(ProcessWaiter::with_local_lock(self.clone(), local_lock))
+    }
+
+    /// Waits behind other tasks, or after the `failure` of the first attempt.
+    async fn wait(
+        &self,
+        entered: Result<LocalLock, QueuedTask>,
+        failure: Option<Error>,
+    ) -> Result<Guard, Error> {
+        let process = Arc::clone(match &entered {
+            Ok(local_lock) => local_lock.process(),
+            Err(task) => &task.process,
+        });
+        let wait = pin!(async {
+            let mut schedule = self.schedule();
+            let local_lock = match entered {
+                Ok(local_lock) => local_lock,
+                Err(task) => self.wait_in_queue(task, &mut schedule).await?,
+            };
+            let at_nodes = pin!(self.wait_at_nodes(&local_lock, schedule, failure));
+            let guard = local_lock.watched(at_nodes).await?;
+            local_lock.give_to(&guard);
+            Ok(guard)
+        });
+        match self.wait_for(wait).await {
+            Some(result) => result,
+            None => Err(self.timed_out(self.error_of(process.reason()))),
+        }
+    }
+
+    /// Waits behind other tasks of this process. During an outage, a queued task sends no requests,
+    /// but still gives up when its own retry policy is exhausted.
+    async fn wait_in_queue(
+        &self,
+        mut task: QueuedTask,
+        schedule: &mut AttemptSchedule,
+    ) -> Result<LocalLock, Error> {
+        let nodes = self.nodes();
+        self.spec.trace.waits();
+        // A stalled task is skipped at the second check, so within half of the TTL.
+        let interval = (self.spec.settings.ttl.get() / 4).min(LONGEST_CHECK_INTERVAL);
+        let mut check_at = nodes.now().after(interval);
+        let mut received = None;
+        loop {
+            let now = nodes.now();
+            let mut again_at = None;
+            if let Some(error) = task.process.outage() {
+                let again = nodes.again_at(schedule, FailureClass::Outage);
+                again_at = Some(again.ok_or(error)?);
+            } else {
+                schedule.end_outage();
+            }
+            if let Some(local_lock) = received {
+                return Ok(local_lock);
+            }
+            if check_at <= now {
+                // If this check is late, the whole process was paused, and not just the first task.
+                if now.since(check_at) > interval / 8 {
+                    task.forget_last_check();
+                }
+                task.skip_stalled_task();
+                check_at = now.after(interval);
+            }
+            let wakes_at = again_at.map_or(check_at, |end| end.min(check_at));
+            select_biased! {
+                local_lock = &mut task.local_lock => received = local_lock.ok(),
+                () = nodes.timer(wakes_at).fuse() => {}
+            }
+        }
+    }
+
+    /// Competes with other processes, or continues the wait that the previous task has left. If
+    /// this future is dropped, the next task inherits the wait.
+    async fn wait_at_nodes(
+        &self,
+        local_lock: &LocalLock,
+        schedule: AttemptSchedule,
+        failure: Option<Error>,
+    ) -> Result<Guard, Error> {
+        let wait = match local_lock.take_wait() {
+            Some(wait) if wait.spec.has_settings_of(&self.spec) && wait.retry == self.retry => {
+                wait.spec.trace.redirect(&self.spec.trace);
+                wait
+            }
+            _ => {
+                let acquisition = self.detached();
+                InheritedWait {
+                    spec: acquisition.spec.clone(),
+                    retry: acquisition.retry,
+                    future: Box::pin(
+                        ProcessWaiter::new(acquisition, local_lock, schedule).run(failure),
+                    ),
+                }
+            }
+        };
+        let mut wait = scopeguard::guard(wait, |wait| {
+            // A future that has panicked must not be polled again.
+            if !thread::panicking() {
+                local_lock.leave_wait(wait);
+            }
+        });
+        let result = (&mut wait.future).await;
+        drop(ScopeGuard::into_inner(wait));
+        result
+    }
+}
+
+/// A queued task checks the first one at least this often, however long the TTL is.
+const LONGEST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
