@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use futures::lock::Mutex;
+use futures::{FutureExt, lock::Mutex};
 
 use super::waiter::Waiter;
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// How long an acquisition waits before each report to observers.
-pub(super) const LONG_WAIT: Duration = Duration::from_secs(30);
+const LONG_WAIT: Duration = Duration::from_secs(30);
 
 /// What the long waits of this process for one lock have in common.
 #[derive(Default)]
@@ -26,9 +26,19 @@ struct LongWaits {
 }
 
 impl Waiter {
+    /// Runs beside a wait, and starts to report it after [`LONG_WAIT`].
+    pub(super) async fn report_if_long(&self) -> Infallible {
+        if !self.spec.trace.is_on() && !self.may_warn() {
+            return pending().await;
+        }
+        self.sleep(LONG_WAIT).await;
+        // Boxed, so that a waiter needs less memory until then.
+        self.report_long_wait().boxed().await
+    }
+
     /// Regularly reports a long wait and the holder of the lock to observers. Of the acquisitions
     /// of this process that wait together, only one warns, and only once.
-    pub(super) async fn report_long_wait(&self) -> Infallible {
+    async fn report_long_wait(&self) -> Infallible {
         let nodes = self.nodes();
         let resources = &self.spec.resources;
         let shared = nodes.warned.long_waits.get::<LongWaits>(resources.first());
@@ -51,7 +61,7 @@ impl Waiter {
         pending().await
     }
 
-    pub(super) fn may_warn(&self) -> bool {
+    fn may_warn(&self) -> bool {
         self.spec.expected_hold < Duration::MAX && self.nodes().observers.want_warnings()
     }
 

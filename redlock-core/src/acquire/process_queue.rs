@@ -317,22 +317,16 @@ impl ProcessWaiter {
         };
         let ticket = Ticket::after(last, id, reservation);
         let spec = &self.acquisition.spec;
-        let stored = StoredTicket::new(
-            self.acquisition.nodes(),
-            &spec.resources,
-            spec.settings.ttl,
-            ticket,
-        );
+        let nodes = self.acquisition.nodes();
+        let stored = StoredTicket::new(nodes, &spec.resources, spec.settings.ttl, ticket);
         locked(&self.process.ticket).get_or_insert(Arc::new(stored));
     }
 
     /// How long this process may need for a request, and so how long it delays others if it dies.
     fn reservation(&self) -> Duration {
         let nodes = self.acquisition.nodes();
-        nodes
-            .rtt
-            .reservation()
-            .min(nodes.node_timeout(self.acquisition.spec.settings.ttl))
+        let node_timeout = nodes.node_timeout(self.acquisition.spec.settings.ttl);
+        nodes.rtt.reservation().min(node_timeout)
     }
 
     fn may_queue(&self) -> bool {

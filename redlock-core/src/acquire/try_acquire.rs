@@ -2,7 +2,10 @@
 
 use futures::{FutureExt, select_biased};
 
-use super::{task_queue::LocalLock, waiter::Waiter};
+use super::{
+    task_queue::{Entered, LocalLock},
+    waiter::Waiter,
+};
 use crate::{
     held::Guard,
     outcome::{Error, Report},
@@ -38,7 +41,7 @@ impl Waiter {
         let mut wait_ends: Option<Moment> = None;
         let mut splits = 0;
         loop {
-            let mut local_lock = self.try_enter_queue();
+            let mut local_lock = self.queues.try_enter(&self.spec.resources);
             if local_lock.is_none() && self.is_releasing() {
                 local_lock = self.wait_for_release().await;
             }
@@ -76,8 +79,8 @@ impl Waiter {
     /// dropped guard releases its lock in the background, which takes only a moment.
     async fn wait_for_release(&self) -> Option<LocalLock> {
         let mut task = match self.queues.enter(&self.spec.resources) {
-            Ok(local_lock) => return Some(local_lock),
-            Err(task) => task,
+            Entered::First(local_lock) => return Some(local_lock),
+            Entered::Queued(task) => task,
         };
         select_biased! {
             local_lock = &mut task.local_lock => local_lock.ok(),

@@ -1,6 +1,6 @@
 //! Acquires a lock with waiting: first for the local lock, and then at the nodes.
 
-use std::{pin::pin, sync::Arc, thread, time::Duration};
+use std::{pin::pin, sync::Arc, thread};
 
 use futures::{FutureExt, select_biased};
 use scopeguard::ScopeGuard;
@@ -8,7 +8,7 @@ use scopeguard::ScopeGuard;
 use super::{
     process_queue::ProcessWaiter,
     process_state::InheritedWait,
-    task_queue::{LocalLock, QueuedTask},
+    task_queue::{Entered, LocalLock, QueuedTask, StallCheck},
     waiter::Waiter,
 };
 use crate::{
@@ -25,8 +25,8 @@ impl Waiter {
             return result.map_err(|error| self.timed_out(error));
         }
         let local_lock = match self.queues.enter(&self.spec.resources) {
-            Ok(local_lock) => local_lock,
-            Err(task) => return self.wait(Err(task), None).await,
+            Entered::First(local_lock) => local_lock,
+            Entered::Queued(task) => return self.wait(Entered::Queued(task), None).await,
         };
         let result = {
             let attempt = pin!(self.attempt(Some(self.nodes().rtt.split_timeout(0))));
@@ -40,7 +40,7 @@ impl Waiter {
             Err(timeout @ Error::TimedOut { .. }) => Err(timeout),
             Err(failure) => {
                 local_lock.process().record_failure(&failure);
-                self.wait(Ok(local_lock), Some(failure)).await
+                self.wait(Entered::First(local_lock), Some(failure)).await
             }
         }
     }
@@ -48,33 +48,29 @@ impl Waiter {
     /// Waits until no other task of this process holds or wants the lock. This ignores the timeout.
     pub(crate) async fn first_in_process(&self) -> Result<ProcessWaiter, Error> {
         let local_lock = match self.queues.enter(&self.spec.resources) {
-            Ok(local_lock) => local_lock,
-            Err(task) => self.wait_in_queue(task, &mut self.schedule()).await?,
+            Entered::First(local_lock) => local_lock,
+            Entered::Queued(task) => self.wait_in_queue(task, &mut self.schedule()).await?,
         };
         Ok(ProcessWaiter::with_local_lock(self.clone(), local_lock))
     }
 
     /// Like [`first_in_process`](Self::first_in_process), but does not wait.
     pub(crate) fn try_first_in_process(&self) -> Option<ProcessWaiter> {
-        let local_lock = self.try_enter_queue()?;
+        let local_lock = self.queues.try_enter(&self.spec.resources)?;
         Some(ProcessWaiter::with_local_lock(self.clone(), local_lock))
     }
 
     /// Waits behind other tasks, or after the `failure` of the first attempt.
-    async fn wait(
-        &self,
-        entered: Result<LocalLock, QueuedTask>,
-        failure: Option<Error>,
-    ) -> Result<Guard, Error> {
+    async fn wait(&self, entered: Entered, failure: Option<Error>) -> Result<Guard, Error> {
         let process = Arc::clone(match &entered {
-            Ok(local_lock) => local_lock.process(),
-            Err(task) => &task.process,
+            Entered::First(local_lock) => local_lock.process(),
+            Entered::Queued(task) => &task.process,
         });
         let wait = pin!(async {
             let mut schedule = self.schedule();
             let local_lock = match entered {
-                Ok(local_lock) => local_lock,
-                Err(task) => self.wait_in_queue(task, &mut schedule).await?,
+                Entered::First(local_lock) => local_lock,
+                Entered::Queued(task) => self.wait_in_queue(task, &mut schedule).await?,
             };
             let at_nodes = pin!(self.wait_at_nodes(&local_lock, schedule, failure));
             let guard = local_lock.watched(at_nodes).await?;
@@ -96,9 +92,7 @@ impl Waiter {
     ) -> Result<LocalLock, Error> {
         let nodes = self.nodes();
         self.spec.trace.waits();
-        // A stalled task is skipped at the second check, so within half of the TTL.
-        let interval = (self.spec.settings.ttl.get() / 4).min(LONGEST_CHECK_INTERVAL);
-        let mut check_at = nodes.now().after(interval);
+        let mut stall_check = StallCheck::new(self.spec.settings.ttl, nodes.now());
         let mut received = None;
         loop {
             let now = nodes.now();
@@ -109,17 +103,11 @@ impl Waiter {
             } else {
                 schedule.end_outage();
             }
+            // Only now, so that the failure of the previous task counts for this one too.
             if let Some(local_lock) = received {
                 return Ok(local_lock);
             }
-            if check_at <= now {
-                // If this check is late, the whole process was paused, and not just the first task.
-                if now.since(check_at) > interval / 8 {
-                    task.forget_last_check();
-                }
-                task.skip_stalled_task();
-                check_at = now.after(interval);
-            }
+            let check_at = stall_check.run_if_due(&task, now);
             let wakes_at = again_at.map_or(check_at, |end| end.min(check_at));
             select_biased! {
                 local_lock = &mut task.local_lock => received = local_lock.ok(),
@@ -142,13 +130,11 @@ impl Waiter {
                 wait
             }
             _ => {
-                let acquisition = self.detached();
+                let process = ProcessWaiter::new(self.detached(), local_lock, schedule);
                 InheritedWait {
-                    spec: acquisition.spec.clone(),
-                    retry: acquisition.retry,
-                    future: Box::pin(
-                        ProcessWaiter::new(acquisition, local_lock, schedule).run(failure),
-                    ),
+                    spec: process.acquisition().spec.clone(),
+                    retry: self.retry,
+                    future: Box::pin(process.run(failure)),
                 }
             }
         };
@@ -163,6 +149,3 @@ impl Waiter {
         result
     }
 }
-
-/// A queued task checks the first one at least this often, however long the TTL is.
-const LONGEST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
