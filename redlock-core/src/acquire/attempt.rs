@@ -82,7 +82,7 @@ async fn run_when_admitted(
         return Ok(guard);
     }
     let mut responses = Responses::new(nodes.quorum);
-    for node in guard.state.state().held.confirmed().iter() {
+    for node in guard.state.snapshot().confirmed().iter() {
         responses.record(node, NodeResponse::Vote(Vote::granted()));
     }
     let report = Report::new(&nodes.labels, Action::Acquire, &spec.resources, responses);

@@ -103,7 +103,7 @@ pub(super) async fn extend_over(
         // an unknown expiry.
         ExtensionStep::Unchanged(RoundOutcome::TooLate) => None,
         // If the response was ignored, the lock has ended.
-        _ => lock.check_loss(),
+        _ => lock.end_if_due().and_then(|_| lock.loss_reason()),
     };
     let resources = &id.resources;
     let responses = extension.responses().clone();

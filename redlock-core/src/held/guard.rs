@@ -75,12 +75,12 @@ impl Guard {
     /// Whether the lock is held now. It becomes false shortly before the lock expires on any node.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.state.state().held.is_valid(self.state.nodes().now())
+        self.state.is_valid()
     }
 
     /// How much longer the lock is held without another renewal; zero if it is lost.
     pub fn remaining(&self) -> Duration {
-        self.state.state().held.remaining(self.state.nodes().now())
+        self.state.remaining()
     }
 
     /// Extends the lock to at least `ttl` from now, but not beyond
@@ -125,7 +125,8 @@ impl Guard {
     ///
     /// [`Error::Lost`].
     pub fn check(&self) -> Result<(), Error> {
-        match self.state.check_loss() {
+        self.state.end_if_due();
+        match self.state.loss_reason() {
             Some(reason) => Err(self.lost_error(reason)),
             None => Ok(()),
         }
@@ -206,7 +207,7 @@ impl Guard {
     /// arrived.
     pub fn spare_nodes(&self) -> usize {
         let needed = self.state.nodes().quorum.majority();
-        let confirmed = self.state.state().held.confirmed();
+        let confirmed = self.state.snapshot().confirmed();
         confirmed.len().saturating_sub(needed)
     }
 
@@ -242,12 +243,10 @@ impl Guard {
         }
         let targets = targets.unwrap_or_else(|| {
             // The lock was already lost. Send a release anyway, to get an outcome for the caller.
-            let held = &self.state.state().held;
+            let held = self.state.snapshot();
             held.may_have_key().difference(held.pending())
         });
-        let spec = self
-            .state
-            .release_spec(targets, now, self.state.take_local_lock());
+        let spec = self.state.release_spec(targets, now);
         release(nodes, Arc::clone(id), spec).await
     }
 
@@ -283,7 +282,7 @@ pub struct FencedGuard {
 impl FencedGuard {
     /// Wraps the guard of a lock that was acquired with fencing.
     pub(crate) fn new(guard: Guard) -> Self {
-        let fence = guard.state.state().held.fence();
+        let fence = guard.state.snapshot().fence();
         let fence = fence.expect("an attempt with fencing succeeds only with a confirmed fence");
         Self { guard, fence }
     }
@@ -311,7 +310,7 @@ impl FencedGuard {
 impl Drop for Guard {
     /// Does not block, and needs no runtime on this thread.
     fn drop(&mut self) {
-        if self.state.end().is_some() {
+        if self.state.has_ended() {
             return;
         }
         let now = self.state.nodes().now();
@@ -358,7 +357,8 @@ impl LossSignal {
 
     /// The reason for the loss, or `None` if the lock has not been lost.
     pub fn reason(&self) -> Option<LossReason> {
-        self.state.check_loss()
+        self.state.end_if_due();
+        self.state.loss_reason()
     }
 
     /// Whether the lock is held now.
@@ -369,6 +369,6 @@ impl LossSignal {
 
     /// How much longer the lock is held without another renewal; zero if it has ended.
     pub fn remaining(&self) -> Duration {
-        self.state.state().held.remaining(self.state.nodes().now())
+        self.state.remaining()
     }
 }

@@ -18,6 +18,9 @@ use crate::{
 };
 
 /// The state of a held lock, shared by its guard, its loss signals and its background jobs.
+///
+/// Only the methods named `end_*` end the lock, and notify tasks and observers.
+/// [`has_ended`](Self::has_ended) and [`loss_reason`](Self::loss_reason) change nothing.
 pub(crate) struct GuardState {
     pub(crate) locks: Arc<HeldLocks>,
     pub(crate) id: Arc<LockId>,
@@ -31,10 +34,10 @@ pub(crate) struct GuardState {
     state: Mutex<State>,
 }
 
-pub(crate) struct State {
-    pub(crate) held: HeldLock,
+pub(super) struct State {
+    pub(super) held: HeldLock,
     /// The TTL of the last extension that made the lock longer.
-    pub(crate) ttl: Ttl,
+    pub(super) ttl: Ttl,
     routes: [RouteState; 2],
     /// The lock is lost then, unless its holder has reported progress.
     pub(super) progress_due: Option<Moment>,
@@ -72,22 +75,16 @@ impl GuardState {
         settings: ValidSettings,
         started: Moment,
     ) -> Arc<Self> {
-        let ValidSettings {
-            ttl,
-            renewal,
-            hold_at_least,
-            ..
-        } = settings;
         let lock = Arc::new(Self {
             locks: Arc::clone(locks),
             id: Arc::clone(id),
             settings,
-            keep_until: started.after(hold_at_least),
+            keep_until: started.after(settings.hold_at_least),
             observed_since: OnceLock::new(),
             is_end_reported: AtomicBool::new(false),
             state: Mutex::new(State {
                 held,
-                ttl,
+                ttl: settings.ttl,
                 routes: Default::default(),
                 progress_due: None,
                 end_signal: DropSignal::default(),
@@ -97,6 +94,7 @@ impl GuardState {
         });
         // The random bits of the token save a system call.
         let jitter = id.token.hash_code();
+        let renewal = settings.renewal;
         lock.plan_renewal(renewal.map(|renewal| renewal.next(started, jitter)));
         lock
     }
@@ -156,8 +154,21 @@ impl GuardState {
     }
 
     /// Locks the state. Never hold the returned guard across an `await`.
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
         locked(&self.state)
+    }
+
+    /// A copy of the current validity, fence and nodes of the lock.
+    pub(crate) fn snapshot(&self) -> HeldLock {
+        self.state().held.clone()
+    }
+
+    pub(super) fn is_valid(&self) -> bool {
+        self.state().held.is_valid(self.nodes().now())
+    }
+
+    pub(super) fn remaining(&self) -> Duration {
+        self.state().held.remaining(self.nodes().now())
     }
 
     /// Records an answer that arrived after the lock was granted.
@@ -187,15 +198,14 @@ impl GuardState {
         }
     }
 
-    /// How the lock ended, if it has. Unlike `end_if_due`, this does not check the clock for
-    /// expiry.
-    pub(crate) fn end(&self) -> Option<LockEnd> {
-        self.state().held.end()
+    /// Whether the lock has ended. This does not check the clock for expiry.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.state().held.end().is_some()
     }
 
     /// Why the lock was lost, if it was. This does not check the clock for expiry.
     pub(crate) fn loss_reason(&self) -> Option<LossReason> {
-        let LockEnd::Lost(reason) = self.end()? else {
+        let LockEnd::Lost(reason) = self.state().held.end()? else {
             return None;
         };
         Some(reason)
@@ -210,29 +220,23 @@ impl GuardState {
         Some(state.end_signal.subscribe())
     }
 
-    /// How the lock has ended, if it has. Reads the clock, and marks an expired lock as lost.
+    /// Ends the lock as lost if it has expired, or if its holder has reported no progress in time.
+    /// Returns how the lock has ended, now or earlier.
     pub(crate) fn end_if_due(self: &Arc<Self>) -> Option<LockEnd> {
         let now = self.nodes().now();
         let loss = self.state().held.expire(now, self.settings.report_early);
         if let Some(loss) = loss {
             self.end_as_lost(loss);
         }
-        if self.end().is_none() && self.state().progress_due.is_some_and(|due| due <= now) {
+        if !self.has_ended() && self.state().progress_due.is_some_and(|due| due <= now) {
             let loss = self.state().held.mark_lost(LossReason::NoProgress);
             self.end_as_lost(loss);
         }
-        self.end()
-    }
-
-    /// Why the lock was lost, if it was. Reads the clock, and marks an expired lock as lost.
-    pub(super) fn check_loss(self: &Arc<Self>) -> Option<LossReason> {
-        self.end_if_due()?;
-        self.loss_reason()
+        self.state().held.end()
     }
 
     /// Reports the loss, and releases the remaining keys when the validity and the grace have passed.
     pub(super) fn end_as_lost(self: &Arc<Self>, loss: Loss) -> LossReason {
-        let local_lock = self.take_local_lock();
         if !loss.release.is_empty() {
             let grace = self.locks.settings.grace;
             let now = self.nodes().now();
@@ -243,14 +247,16 @@ impl GuardState {
             };
             let start = self.keep_until.max(ended.after(grace));
             // The release starts before the notification, because notified tasks may wait for it.
-            let release = self.release_after(start, loss.release, local_lock);
+            let release = self.release_after(start, loss.release);
             self.nodes().background.run(release);
         }
+        // Without a release, the next task gets the local lock after the notification.
+        let _local_lock = self.take_local_lock();
         self.notify_end(self.state());
         loss.reason
     }
 
-    /// Marks the lock as released. Returns the nodes to send the release to, or `None` if the lock
+    /// Ends the lock as released. Returns the nodes to send the release to, or `None` if the lock
     /// had already ended.
     pub(crate) fn end_as_released(&self, now: Moment) -> Option<NodeSet> {
         // The program may end before its renewal task runs again.
@@ -273,9 +279,9 @@ impl GuardState {
         drop(self.take_local_lock());
     }
 
-    /// Records that a reset deleted `tokens` on `nodes`. Marks the lock as lost if that cost it its
-    /// majority.
-    pub(crate) fn tokens_removed(self: &Arc<Self>, tokens: &[Token], targets: NodeSet) {
+    /// Records that a reset deleted `tokens` on `targets`. Ends the lock as lost if that cost it
+    /// its majority.
+    pub(crate) fn end_if_reset(self: &Arc<Self>, tokens: &[Token], targets: NodeSet) {
         if !tokens.contains(&self.id.token) {
             return;
         }
