@@ -329,10 +329,11 @@ impl RunningAttempt<'_> {
         }
         if !calls.nodes().is_empty() {
             let late = Arc::clone(&state);
-            let decide = move |node, response| late.late_response(node, response);
-            let release = Operation::Release { notify: true };
-            let rest = calls.drain(NodeSet::EMPTY, expired_at, release, decide);
-            nodes.background.run(rest);
+            let decide = move |node, response| match late.late_response(node, response) {
+                LateResponse::Keep => None,
+                LateResponse::Release => Some(Operation::Release { notify: true }),
+            };
+            nodes.background.run(calls.drain(expired_at, decide));
         }
         state
     }
@@ -384,9 +385,10 @@ impl RunningAttempt<'_> {
             return;
         }
         let deadline = time_limit(nodes.now());
-        // `drain` sends the releases, because it repeats those that fail.
-        let calls = nodes.send_from(ticket, NodeSet::EMPTY, &lock, release, deadline);
-        let work = calls.drain(granted, expired_at, release, |_, _| LateResponse::Keep);
+        // `Fanout::release` sends the releases, because it repeats those that fail.
+        let mut calls = nodes.send_from(ticket, NodeSet::EMPTY, &lock, release, deadline);
+        calls.release(granted, release, expired_at);
+        let work = calls.drain(expired_at, |_, _| None);
         let mut work = guard(work.boxed(), |work| nodes.background.release(&lock, work));
         select_biased! {
             () = work.as_mut().fuse() => drop(ScopeGuard::into_inner(work)),
@@ -419,15 +421,9 @@ impl RunningAttempt<'_> {
         }
         let expired_at = self.rules.expired_everywhere_at(self.nodes.now());
         let release = self.cleanup_release();
-        let rest = self
-            .calls
-            .drain(release_now, expired_at, release, |_, response| {
-                if response.may_have_key() {
-                    LateResponse::Release
-                } else {
-                    LateResponse::Keep
-                }
-            });
+        self.calls.release(release_now, release, expired_at);
+        let decide = move |_, response: NodeResponse| response.may_have_key().then_some(release);
+        let rest = self.calls.drain(expired_at, decide);
         self.nodes.background.release(&self.lock, rest.boxed());
     }
 

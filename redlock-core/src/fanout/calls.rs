@@ -19,20 +19,24 @@ use super::{
 };
 use crate::{
     node::{NodeError, Operation, Reply, Request},
-    rules::{Drift, LateResponse, NodeSet, ReleaseRetry, Timing},
+    rules::{Drift, NodeSet, ReleaseRetry, Timing},
     runtime::LazyTimer,
     types::{FailureKind, Moment, NodeResponse, Vote},
 };
 
 /// Requests about one lock to several nodes at the same time, with one deadline.
 ///
-/// As a stream, it returns the answers, and ends when all calls have returned or the deadline has
-/// passed. The task that waits for them polls the calls, so no task is spawned. Calls that are
-/// still running when the result is known can be [drained](Self::drain) in the background.
+/// A call is one request to one node: a running [`LockNode::call`](crate::LockNode::call).
+///
+/// As a stream, a `Fanout` returns the answers, and ends when all calls have returned or the
+/// deadline has passed. The task that waits for them polls the calls, so no task is spawned. Calls
+/// that are still running when the result is known can be [drained](Self::drain) in the background.
 pub(crate) struct Fanout {
     calls: RequestAndCalls,
     deadline: LazyTimer,
     has_timed_out: bool,
+    /// The nodes whose call is a [release](Self::release) that repeats itself.
+    released: NodeSet,
     /// The request permit of an attempt, until a majority has voted.
     permit: Option<RequestPermit>,
 }
@@ -112,6 +116,7 @@ impl Nodes {
             calls,
             deadline: self.timer(deadline),
             has_timed_out: false,
+            released: NodeSet::EMPTY,
             permit: None,
         }
     }
@@ -157,43 +162,43 @@ impl Fanout {
             .with_dependent_mut(|_, calls| calls.retain(|(node, ..)| targets.contains(*node)));
     }
 
-    /// Cleans up after the result is known: releases the lock on the nodes in `released`, and waits
-    /// for the running calls.
+    /// Sends `release` to these nodes. If it fails, it is repeated until `expired_at`.
+    pub(crate) fn release(&mut self, targets: NodeSet, release: Operation, expired_at: Moment) {
+        for node in targets.iter() {
+            self.add_release(node, release, expired_at);
+        }
+    }
+
+    /// Waits for the calls that are still running after the result is known.
     ///
-    /// Each call may still set a key, so its node is released too if `decide` returns
-    /// [`LateResponse::Release`]. The release is sent after the call has returned, so it cannot
-    /// overtake it.
+    /// Each call may still set a key. `decide` gets its response, and returns the release that the
+    /// node needs, if any. The release is sent after the call has returned, so it cannot overtake
+    /// it.
     ///
     /// Stops waiting at `expired_at`, when the lock's keys should have expired. A node that still
     /// has not answered gets one release. Any key that it sets later expires with its TTL. A late
     /// answer postpones `expired_at`, because the node may have set its key only just before.
     pub(crate) async fn drain(
         mut self,
-        mut released: NodeSet,
         mut expired_at: Moment,
-        release: Operation,
-        mut decide: impl FnMut(usize, NodeResponse) -> LateResponse + Send,
+        mut decide: impl FnMut(usize, NodeResponse) -> Option<Operation> + Send,
     ) {
         let nodes = Arc::clone(&self.calls.borrow_owner().nodes);
         let was_too_slow = self.has_timed_out;
-        for node in released.iter() {
-            self.add_release(node, release, expired_at);
-        }
         // First wait until the current deadline, whose timer is already running. Few calls need the
         // second one.
         let mut waited_until = None;
         loop {
             while let Some(answer) = self.next().await {
                 let node = answer.node;
-                let is_release = released.contains(answer.node);
+                let is_release = self.released.contains(node);
                 if !is_release && was_too_slow && answer.result.is_ok() {
                     nodes.rtt.record_late_answer();
                 }
-                if !is_release && decide(node, answer.response()) == LateResponse::Release {
+                if !is_release && let Some(release) = decide(node, answer.response()) {
                     if answer.result.is_ok() {
                         expired_at = expired_at.max(nodes.now().after(self.longest_key_life()));
                     }
-                    released.insert(node);
                     self.add_release(node, release, expired_at);
                 }
             }
@@ -205,10 +210,10 @@ impl Fanout {
             }
             self.stop_at(nodes.limit_clean_up(expired_at));
         }
-        let silent = self.nodes().difference(released);
-        self.retain(released);
+        let silent = self.nodes().difference(self.released);
+        self.retain(self.released);
         for node in silent.iter() {
-            if decide(node, NodeResponse::TIMED_OUT) == LateResponse::Release {
+            if let Some(release) = decide(node, NodeResponse::TIMED_OUT) {
                 self.add_release(node, release, expired_at);
             }
         }
@@ -235,6 +240,7 @@ impl Fanout {
     }
 
     fn add_release(&mut self, node: usize, release: Operation, expired_at: Moment) {
+        self.released.insert(node);
         self.calls.with_dependent_mut(|sender, calls| {
             let call = sender.release(node, release, expired_at).boxed();
             calls.push((node, Purpose::Other, Some(call)));

@@ -9,7 +9,7 @@ use crate::{
     fanout::{Fanout, StoredTicket},
     node::Operation,
     outcome::{Action, Error, Report},
-    rules::{Extension, ExtensionStep, KeyRestore, LateResponse, NodeSet, RoundOutcome},
+    rules::{Extension, ExtensionStep, KeyRestore, LateResponse, RoundOutcome},
     types::{NodeResponse, Ttl, Vote},
 };
 
@@ -53,7 +53,7 @@ pub(super) async fn extend_over(
     let calls = nodes.send(targets, id, operation, deadline);
     // The calls continue even if this future is dropped.
     let mut running = guard((extension, calls), |(extension, calls)| {
-        drain_in_background(route, lock, extension, calls)
+        drain_calls(route, lock, extension, calls)
     });
     let (extension, calls) = &mut *running;
     let mut errors = Vec::new();
@@ -124,25 +124,18 @@ pub(super) async fn extend_over(
 
 /// Continues the running calls in the background. A node whose request was never sent would forget
 /// the lock before the others.
-fn drain_in_background(
-    route: Route,
-    lock: &Arc<GuardState>,
-    mut extension: Extension,
-    calls: Fanout,
-) {
+fn drain_calls(route: Route, lock: &Arc<GuardState>, mut extension: Extension, calls: Fanout) {
     if calls.nodes().is_empty() {
         return;
     }
     let late = Arc::clone(lock);
     let expired_at = lock.state().held.expired_everywhere_at();
-    let release = Operation::Release { notify: false };
     let decide = move |node, response| {
         answered_late(route, &late, &mut extension, node, response);
-        LateResponse::Keep
+        None
     };
-    let rest = calls.drain(NodeSet::EMPTY, expired_at, release, decide);
     let (nodes, _) = lock.locks.nodes_of(route);
-    nodes.background.run(rest);
+    nodes.background.run(calls.drain(expired_at, decide));
 }
 
 /// Handles an answer that arrives after the outcome of the extension was decided.
@@ -193,15 +186,13 @@ fn restore_key(route: Route, lock: &Arc<GuardState>, extension: &mut Extension) 
     let acquire = Operation::Acquire { ttl, fence };
     let calls = nodes.send_from(ticket, targets, &lock.id, acquire, now);
     let late = Arc::clone(lock);
-    let release = Operation::Release { notify: false };
     let decide = move |node, response| {
         let action = late.late_response(node, response);
         let is_granted = matches!(response, NodeResponse::Vote(Vote::Granted { .. }));
         if is_granted && action == LateResponse::Keep {
             late.report_restored_key(node);
         }
-        action
+        (action == LateResponse::Release).then_some(Operation::Release { notify: false })
     };
-    let rest = calls.drain(NodeSet::EMPTY, expired_at, release, decide);
-    nodes.background.run(rest);
+    nodes.background.run(calls.drain(expired_at, decide));
 }

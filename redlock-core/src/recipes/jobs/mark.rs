@@ -17,7 +17,7 @@ use crate::{
     fanout::{LockId, Nodes},
     node::Operation,
     outcome::{Action, Error, NodeAnswer, Report, Status},
-    rules::{AttemptSchedule, Drift, LateResponse, NodeSet, Renewal, Responses, Retry},
+    rules::{AttemptSchedule, Drift, Renewal, Responses, Retry},
     types::{ConfigError, KeyState, Moment, Owner, Part, Resource, ResourceSet, Token, Ttl},
 };
 
@@ -309,11 +309,7 @@ async fn store_mark(nodes: &Arc<Nodes>, mark: &LockId, ttl: Ttl) -> Result<(), E
         }
         if responses.granted().union(responses.refused()).len() >= nodes.quorum.majority() {
             // The slower nodes get the mark too.
-            let release = Operation::Release { notify: false };
-            let keep = |_, _| LateResponse::Keep;
-            nodes
-                .background
-                .run(calls.drain(NodeSet::EMPTY, deadline, release, keep));
+            nodes.background.run(calls.drain(deadline, |_, _| None));
             return Ok(());
         }
     }
