@@ -10,10 +10,8 @@ use redlock_core::{
 };
 
 use crate::{
-    client::{Connection, FromUrl},
-    command::Command,
+    adapter::{Command, Connection, FromUrl, Script},
     node::Node,
-    script::Script,
 };
 
 /// A server whose locks are shared with programs that use the Python package [python-redis-lock].

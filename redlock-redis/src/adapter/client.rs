@@ -13,12 +13,7 @@ use async_trait::async_trait;
 use futures::future::BoxFuture;
 use redlock_core::{ConfigError, FailureKind};
 
-use crate::{
-    command::{Command, Value},
-    error::ClientError,
-    node_url::NodeUrl,
-    url::{Address, ServerAddress, UrlError},
-};
+use super::{Address, ClientError, Command, NodeUrl, ServerAddress, UrlError, Value};
 
 /// A connection to a server, which many tasks use at the same time.
 ///

@@ -10,11 +10,7 @@ use std::{
 
 use async_trait::async_trait;
 
-use crate::{
-    client::{Connector, Opened, SharedConnector, Subscriber},
-    error::ClientError,
-    url::{Address, ServerAddress},
-};
+use super::{Address, ClientError, Connector, Opened, ServerAddress, SharedConnector, Subscriber};
 
 /// Wraps a connector that gets its credentials from a provider.
 ///

@@ -4,7 +4,7 @@ use std::collections::{HashMap, hash_map::Entry};
 
 use url::Url;
 
-use crate::url::{ServerUrl, UrlError, UrlProblem};
+use super::{ServerUrl, UrlError, UrlProblem};
 
 /// The URL of a node: one server, a cluster, or the master that sentinels name. Each is **one**
 /// node with one vote.

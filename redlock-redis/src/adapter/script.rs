@@ -44,22 +44,22 @@ impl Script {
             }};
         }
         match self {
-            Self::Acquire => code!("scripts/acquire.lua"),
-            Self::Check => code!("scripts/check.lua"),
-            Self::Extend => code!("scripts/extend.lua"),
-            Self::Inspect => code!("scripts/inspect.lua"),
-            Self::List => code!("scripts/list.lua"),
-            Self::PythonRelease => code!("scripts/python_release.lua"),
-            Self::QueueLengths => code!("scripts/queue_lengths.lua"),
-            Self::RaiseFence => code!("scripts/raise_fence.lua"),
-            Self::Release => code!("scripts/release.lua"),
+            Self::Acquire => code!("../scripts/acquire.lua"),
+            Self::Check => code!("../scripts/check.lua"),
+            Self::Extend => code!("../scripts/extend.lua"),
+            Self::Inspect => code!("../scripts/inspect.lua"),
+            Self::List => code!("../scripts/list.lua"),
+            Self::PythonRelease => code!("../scripts/python_release.lua"),
+            Self::QueueLengths => code!("../scripts/queue_lengths.lua"),
+            Self::RaiseFence => code!("../scripts/raise_fence.lua"),
+            Self::Release => code!("../scripts/release.lua"),
         }
     }
 }
 
 impl Code {
     fn with_modules(script: &str) -> Self {
-        let mut source = include_str!("scripts/catch_errors.lua").replace("SCRIPT", script);
+        let mut source = include_str!("../scripts/catch_errors.lua").replace("SCRIPT", script);
         for (name, module) in MODULES {
             source = source.replace(
                 &format!("require('{name}')"),
@@ -72,12 +72,15 @@ impl Code {
 }
 
 const MODULES: [(&str, &str); 5] = [
-    ("counters", include_str!("scripts/modules/counters.lua")),
-    ("queues", include_str!("scripts/modules/queues.lua")),
-    ("read_clock", include_str!("scripts/modules/read_clock.lua")),
-    ("read_key", include_str!("scripts/modules/read_key.lua")),
+    ("counters", include_str!("../scripts/modules/counters.lua")),
+    ("queues", include_str!("../scripts/modules/queues.lua")),
+    (
+        "read_clock",
+        include_str!("../scripts/modules/read_clock.lua"),
+    ),
+    ("read_key", include_str!("../scripts/modules/read_key.lua")),
     (
         "update_quarantine",
-        include_str!("scripts/modules/update_quarantine.lua"),
+        include_str!("../scripts/modules/update_quarantine.lua"),
     ),
 ];

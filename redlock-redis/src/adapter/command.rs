@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use redlock_core::Token;
 
-use crate::{error::ClientError, script::Script};
+use super::{ClientError, Script};
 
 /// A command for a server: its name and its arguments. `Debug` omits the arguments, because one may
 /// be a token.

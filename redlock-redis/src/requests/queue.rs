@@ -4,13 +4,8 @@ use std::time::Duration;
 
 use redlock_core::{NodeError, Resource, ResourceSet, Ticket};
 
-use crate::{
-    call::Call,
-    client::Connection,
-    cluster::queue_key,
-    command::{Command, Value},
-    script::Script,
-};
+use super::call::Call;
+use crate::adapter::{Command, Connection, Script, Value, cluster::queue_key};
 
 /// What a release does with the queues before it passes the lock on.
 #[derive(Clone, Copy)]

@@ -14,11 +14,9 @@ use redlock_core::FailureKind;
 use tokio::time::{sleep, timeout};
 
 use self::member::Sentinel;
-use crate::{
-    client::{Connection, Connector, Opened, SharedConnector, Subscriber},
-    error::ClientError,
-    node_url::SentinelUrl,
-    url::{Address, ServerAddress, ServerUrl, UrlError},
+use crate::adapter::{
+    Address, ClientError, Connection, Connector, Opened, SentinelUrl, ServerAddress, ServerUrl,
+    SharedConnector, Subscriber, UrlError,
 };
 
 /// Connects to the master that a majority of the sentinels names. Its connections end when that
@@ -253,7 +251,7 @@ mod tests {
 
     use self::FakeSentinel::{Dead, Healthy, Hung};
     use super::*;
-    use crate::{Command, SubscriberEvent, UrlProblem, Value};
+    use crate::adapter::{Command, SubscriberEvent, UrlProblem, Value};
 
     /// Publishes a message every millisecond, and counts the queries.
     #[derive(Clone, Default)]

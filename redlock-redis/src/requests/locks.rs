@@ -8,14 +8,13 @@ use redlock_core::{
     Request, Resource, ResourceSet, Ticket, Token, Ttl, Vote,
 };
 
-use crate::{
+use super::{
     call::{Call, lifetime},
-    client::Connection,
-    cluster::{companion, queue_key, slot},
-    command::{Command, Value},
-    error::ClientError,
     queue::{QueueChange, passing_on},
-    script::Script,
+};
+use crate::adapter::{
+    ClientError, Command, Connection, Script, Value,
+    cluster::{companion, queue_key, slot},
 };
 
 impl<C: Connection> Call<'_, C> {

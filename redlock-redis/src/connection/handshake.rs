@@ -5,15 +5,13 @@ use std::time::{Duration, Instant};
 use futures::future::{join_all, try_join_all, try_join3};
 use redlock_core::{FailureKind, ServerId};
 
-use crate::{
-    client::Connection,
-    cluster,
-    command::{Command, Value},
+use super::{
     config::{Config, Requirements},
-    error::{ClientError, ServerError, within},
     persistence::PersistenceRisk,
-    script::Script,
-    url::{Address, ServerAddress},
+};
+use crate::adapter::{
+    Address, ClientError, Command, Connection, Script, ServerAddress, ServerError, Value, cluster,
+    within,
 };
 
 /// What is known about a server.

@@ -19,14 +19,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{
-    client::{Connection, Opened},
-    command::{Command, Value},
+use super::{
     config::Config,
-    error::{ClientError, within},
     handshake::{ServerInfo, handshake},
     lazy_connection::{LazyConnection, Provider},
 };
+use crate::adapter::{ClientError, Command, Connection, Opened, Value, within};
 
 /// A connection whose server has been checked.
 pub(crate) struct Session<C> {
@@ -276,7 +274,7 @@ mod tests {
     use async_trait::async_trait;
 
     use super::*;
-    use crate::Connector;
+    use crate::adapter::Connector;
 
     /// Routes each command to a server that is down, and counts the commands.
     #[derive(Clone, Default)]

@@ -4,10 +4,7 @@ use std::time::Duration;
 
 use redlock_core::FailureKind;
 
-use crate::{
-    command::{Command, Value},
-    error::ClientError,
-};
+use crate::adapter::{ClientError, Command, Value};
 
 /// A requirement that a lock reaches replicas or disks before it counts as granted.
 ///

@@ -9,7 +9,7 @@ use futures::FutureExt;
 use redlock_core::NodeError;
 use tokio::{runtime::Handle, sync::watch, task::coop::unconstrained, time::timeout};
 
-use crate::error::no_runtime;
+use crate::adapter::no_runtime;
 
 /// Holds a connection that all callers share.
 ///

@@ -15,12 +15,12 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use crate::{
-    client::{Connection, Subscriber, SubscriberEvent},
-    cluster::companion,
+use super::{
     config::Config,
-    error::{ClientError, no_runtime, within},
     lazy_connection::{LazyConnection, Provider},
+};
+use crate::adapter::{
+    ClientError, Connection, Subscriber, SubscriberEvent, cluster::companion, no_runtime, within,
 };
 
 /// Subscribes to the releases of a resource, connecting first if necessary.

@@ -4,7 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use redlock_core::{NodeError, RestartPolicy};
 
-use crate::{client::SharedConnector, durability::Durability, error::ClientError};
+use super::durability::Durability;
+use crate::adapter::{ClientError, SharedConnector};
 
 /// The settings of a [`Node`](crate::Node). Its methods document them.
 #[derive(Clone)]

@@ -10,11 +10,10 @@ use redlock_core::{FailureKind, NodeError};
 use tokio::sync::watch;
 
 use crate::{
-    client::{Connection, SharedConnector, SubscriberEvent},
-    command::{Command, Value},
-    error::{ClientError, within},
-    lazy_connection::{LazyConnection, Provider},
-    url::Address,
+    adapter::{
+        Address, ClientError, Command, Connection, SharedConnector, SubscriberEvent, Value, within,
+    },
+    connection::lazy_connection::{LazyConnection, Provider},
 };
 
 /// One sentinel, with a connection for queries and a subscription to its failovers.

@@ -4,7 +4,7 @@ use std::{error::Error, sync::Arc, time::Duration};
 
 use redlock_core::{Delivery, FailureKind, NodeError};
 
-use crate::url::Address;
+use super::Address;
 
 type Cause = Box<dyn Error + Send + Sync>;
 

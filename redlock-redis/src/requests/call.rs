@@ -7,12 +7,11 @@ use std::{error::Error, sync::Arc, time::Duration};
 use redlock_core::{Delivery, FailureKind, NodeError, Vote};
 
 use crate::{
-    client::Connection,
-    command::{Command, Value},
-    config::Config,
-    error::{ClientError, not_sent},
-    handshake::in_cluster,
-    session::{self, LazySession, Session},
+    adapter::{ClientError, Command, Connection, Value, not_sent},
+    connection::{
+        Config, in_cluster,
+        session::{self, LazySession, Session},
+    },
 };
 
 /// The commands of one request, which go over the same connection.

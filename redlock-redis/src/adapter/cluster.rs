@@ -4,12 +4,7 @@ use std::{collections::BTreeMap, sync::LazyLock};
 
 use redlock_core::{Resource, hash_tag};
 
-use crate::{
-    client::Connection,
-    command::{Command, Value},
-    error::ClientError,
-    url::Address,
-};
+use super::{Address, ClientError, Command, Connection, Value};
 
 /// Asks a cluster for the masters that have slots.
 ///

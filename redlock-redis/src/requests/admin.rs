@@ -7,16 +7,14 @@ use redlock_core::{
     Token, Vote,
 };
 
-use crate::{
+use super::{
     call::Call,
-    client::Connection,
-    cluster::{self, queue_key},
-    command::{Command, Value},
-    error::ClientError,
     locks::{LONGEST_TOKEN, is_reserved, lock_script},
     queue::{QueueChange, passing_on},
-    script::Script,
-    url::Address,
+};
+use crate::adapter::{
+    Address, ClientError, Command, Connection, Script, Value,
+    cluster::{self, queue_key},
 };
 
 impl<C: Connection> Call<'_, C> {

@@ -1,0 +1,22 @@
+//! What a client library plugs into: its traits, and the commands, errors and URLs that they use.
+
+mod client;
+pub(crate) mod cluster;
+mod command;
+mod error;
+mod login;
+mod node_url;
+mod script;
+mod url;
+
+pub use client::{
+    Connection, Connector, FromUrl, IntoConnector, Opened, SharedConnector, Subscriber,
+    SubscriberEvent, numbered_label,
+};
+pub use command::{Arg, Command, Value};
+pub use error::{ClientError, ServerError, within};
+pub(crate) use error::{no_runtime, not_sent};
+pub use login::ChangingLogin;
+pub use node_url::{NodeUrl, SentinelUrl};
+pub(crate) use script::Script;
+pub use url::{Address, ServerAddress, ServerUrl, UrlError, UrlProblem};

@@ -1,0 +1,16 @@
+//! The connections of a node: their settings, opening and keeping them, and the checks of a server.
+
+mod config;
+mod durability;
+mod handshake;
+mod lazy_connection;
+pub(crate) mod persistence;
+#[cfg(feature = "sentinel")]
+pub(crate) mod sentinel;
+pub(crate) mod session;
+pub(crate) mod subscriptions;
+
+pub(crate) use config::{Config, Requirements};
+pub use durability::Durability;
+pub(crate) use handshake::{ServerInfo, in_cluster};
+pub(crate) use lazy_connection::{ConnectionState, LazyConnection};
