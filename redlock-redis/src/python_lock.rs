@@ -11,6 +11,7 @@ use redlock_core::{
 
 use crate::{
     adapter::{Command, Connection, FromUrl, Script},
+    keys,
     node::Node,
 };
 
@@ -106,8 +107,8 @@ impl<C: Connection> PythonLockNode<C> {
 
     /// Deletes the lock if it has this token, and leaves a signal if permissions allow it.
     async fn release(&self, request: &Request, cause: &str) -> Result<Reply, NodeError> {
-        let lock = lock_key(request.resource());
-        let signal = signal_key(request.resource());
+        let lock = keys::python_lock(request.resource());
+        let signal = keys::python_signal(request.resource());
         let command = Command::script(Script::PythonRelease, [lock.as_str(), &signal])
             .token(&request.token)
             .arg(self.signal_lifetime.as_millis())
@@ -149,7 +150,7 @@ impl<C: Connection> LockNode for PythonLockNode<C> {
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
-        self.node.inspect(&lock_key(resource)).await
+        self.node.inspect(&keys::python_lock(resource)).await
     }
 
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
@@ -166,9 +167,10 @@ impl<C: Connection> LockNode for PythonLockNode<C> {
     }
 
     async fn list(&self, prefix: &str, from: Option<&Cursor>) -> Result<LockPage, NodeError> {
-        let LockPage { locks, next, .. } = self.node.list(&format!("{LOCK}{prefix}"), from).await?;
+        let prefix = [keys::PYTHON_PREFIX, prefix].concat();
+        let LockPage { locks, next, .. } = self.node.list(&prefix, from).await?;
         let named = |mut lock: LockEntry| {
-            let name = lock.resource.as_str().strip_prefix(LOCK)?;
+            let name = lock.resource.as_str().strip_prefix(keys::PYTHON_PREFIX)?;
             lock.resource = Resource::new(name).ok()?;
             Some(lock)
         };
@@ -195,18 +197,8 @@ impl<C: Connection> LockNode for PythonLockNode<C> {
 /// Returns a copy of the request that uses Python's key name, `lock:{resource}`.
 fn on_key(request: &Request) -> Request {
     Request::new(
-        lock_key(request.resource()),
+        keys::python_lock(request.resource()),
         request.token.clone(),
         request.operation,
     )
 }
-
-fn lock_key(resource: &Resource) -> Resource {
-    Resource::new(format!("{LOCK}{resource}")).expect("the name is not empty")
-}
-
-fn signal_key(resource: &Resource) -> String {
-    format!("lock-signal:{resource}")
-}
-
-const LOCK: &str = "lock:";

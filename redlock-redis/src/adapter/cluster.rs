@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
-use redlock_core::{Resource, hash_tag};
+use redlock_core::hash_tag;
 
 use super::{Address, ClientError, Command, Connection, Value};
 
@@ -34,31 +34,6 @@ pub(crate) fn masters(answer: Value) -> Result<BTreeMap<Address, u16>, ClientErr
 pub(crate) fn in_slot(name: &str, slot: u16) -> String {
     let tag = String::from_iter(tag_of_slot(slot).map(char::from));
     format!("{name}{{{tag}}}")
-}
-
-/// Returns the name of a key or channel that belongs to a resource and has the same slot in a
-/// cluster.
-///
-/// `kind` must consist of letters and colons. Each pair of kind and resource gets a distinct name.
-///
-/// * A resource with a hash tag keeps it: `{a}b` becomes `kind={a}b`.
-/// * A resource without a `}` becomes a hash tag: `ab` becomes `kind:{ab}`.
-/// * Any other resource cannot become a hash tag, because of its `}`. It gets a generated tag with
-///   the same slot: `a}b` becomes `kind#{BFBI}a}b`.
-pub(crate) fn companion(kind: &str, resource: &str) -> String {
-    if !resource.contains('}') {
-        return [kind, ":{", resource, "}"].concat();
-    }
-    if hash_tag(resource).is_some() {
-        return [kind, "=", resource].concat();
-    }
-    let tag = String::from_iter(tag_of_slot(slot(resource)).map(char::from));
-    [kind, "#{", &tag, "}", resource].concat()
-}
-
-/// The key of the queue of a resource.
-pub(crate) fn queue_key(resource: &Resource) -> String {
-    companion("redlocks:queue", resource.as_str())
 }
 
 /// The slot of a key.
@@ -122,8 +97,6 @@ const SLOTS: u16 = 16_384;
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
-
     use super::*;
 
     #[test]
@@ -135,24 +108,6 @@ mod tests {
     }
 
     #[test]
-    fn companions_are_in_the_slot_of_the_resource_and_of_no_other() {
-        let parts = ["a", "b", "{", "}", "{a}", "=", "#", ":"];
-        let mut names = HashSet::new();
-        for first in parts {
-            for second in parts {
-                for third in parts {
-                    names.insert([first, second, third].concat());
-                }
-            }
-        }
-        let companions: HashSet<_> = names.iter().map(|name| companion("kind", name)).collect();
-        assert_eq!(companions.len(), names.len());
-        for name in &names {
-            assert_eq!(slot(&companion("kind", name)), slot(name), "{name}");
-        }
-    }
-
-    #[test]
     fn each_slot_has_a_tag() {
         for slot in 0..SLOTS {
             let tag = tag_of_slot(slot);
@@ -161,15 +116,5 @@ mod tests {
                 "{slot}"
             );
         }
-    }
-
-    /// Clients of different versions must use the same counters and channels.
-    #[test]
-    fn companions_have_the_documented_names() {
-        let names = ["ab", "a{b", "{a}b", "a}b"].map(|name| companion("kind", name));
-        assert_eq!(
-            names,
-            ["kind:{ab}", "kind:{a{b}", "kind={a}b", "kind#{BFBI}a}b"]
-        );
     }
 }

@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 use redlock_core::{NodeError, RestartPolicy};
 
 use super::durability::Durability;
-use crate::adapter::{ClientError, SharedConnector};
+use crate::{
+    adapter::{ClientError, SharedConnector},
+    keys,
+};
 
 /// The settings of a [`Node`](crate::Node). Its methods document them.
 #[derive(Clone)]
@@ -52,7 +55,7 @@ impl<C: 'static> Config<C> {
             requirements: Requirements::Locks,
             counter_retention: Duration::from_secs(7 * 24 * 3600),
             restart_policy: RestartPolicy::Trust,
-            epoch_key: "redlocks:epoch".to_owned(),
+            epoch_key: keys::EPOCH.to_owned(),
             durability: None,
             has_lasting_locks: false,
             is_backup: false,

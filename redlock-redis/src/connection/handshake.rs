@@ -9,9 +9,12 @@ use super::{
     config::{Config, Requirements},
     persistence::PersistenceRisk,
 };
-use crate::adapter::{
-    Address, ClientError, Command, Connection, Script, ServerAddress, ServerError, Value, cluster,
-    within,
+use crate::{
+    adapter::{
+        Address, ClientError, Command, Connection, Script, ServerAddress, ServerError, Value,
+        cluster, within,
+    },
+    keys,
 };
 
 /// What is known about a server.
@@ -55,7 +58,7 @@ pub(crate) async fn handshake<C: Connection>(
     let server = Server {
         connection,
         address: None,
-        key: CHECK_KEY.to_owned(),
+        key: keys::CHECK.to_owned(),
     };
     let (info, obstacle) = server.greet().await?;
     let is_moved = |error: &ServerError| error.code() == "MOVED";
@@ -129,7 +132,7 @@ async fn check_master<C: Connection>(
         address: Some(address),
         // Each master gets a key that it owns. A redirection would make the client library read all
         // slots again.
-        key: cluster::in_slot(CHECK_KEY, slot),
+        key: cluster::in_slot(keys::CHECK, slot),
     };
     // Use only part of the connect timeout, so that one hanging master cannot fail the handshake.
     let (info, obstacle) = match within(config.connect_timeout / 4, master.greet()).await {
@@ -258,7 +261,7 @@ impl<C: Connection> Server<'_, C> {
 
     /// Reads keys in the first, the middle and the last slot of a cluster. Returns the error replies.
     async fn slot_errors(&self) -> Result<Vec<ServerError>, ClientError> {
-        let keys = [0, 8192, 16_383].map(|slot| cluster::in_slot(CHECK_KEY, slot));
+        let keys = [0, 8192, 16_383].map(|slot| cluster::in_slot(keys::CHECK, slot));
         let questions = keys
             .iter()
             .map(|key| self.send(Command::new("PTTL").key(key)));
@@ -426,8 +429,6 @@ fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines()
         .find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'))
 }
-
-const CHECK_KEY: &str = "redlocks:check";
 
 /// Error codes that fail the handshake even for optional commands: temporary conditions, and
 /// `NOAUTH` (a missing password).

@@ -19,8 +19,9 @@ use super::{
     config::Config,
     lazy_connection::{LazyConnection, Provider},
 };
-use crate::adapter::{
-    ClientError, Connection, Subscriber, SubscriberEvent, cluster::companion, no_runtime, within,
+use crate::{
+    adapter::{ClientError, Connection, Subscriber, SubscriberEvent, no_runtime, within},
+    keys,
 };
 
 /// Subscribes to the releases of a resource, connecting first if necessary.
@@ -29,14 +30,8 @@ pub(crate) async fn subscribe<C: Connection>(
     config: &Arc<Config<C>>,
     request: &SubscribeRequest,
 ) -> Result<BoxStream<'static, Notification>, NodeError> {
-    // `queues.lua` makes these names in the same way.
-    let shared = companion("redlocks:released", request.resource.as_str());
-    let own = request
-        .ticket_id
-        .map(|id| format!("{shared}#redlocks:{id:010}"));
-    let channels = iter::once(shared).chain(own);
-    let streams =
-        try_join_all(channels.map(|channel| subscribe_to(connection, config, channel))).await?;
+    let streams = keys::channels(request).map(|channel| subscribe_to(connection, config, channel));
+    let streams = try_join_all(streams).await?;
     // The subscription ends with the first of its streams.
     let with_end = |stream: BoxStream<'static, _>| stream.map(Some).chain(stream::iter([None]));
     let merged = stream::select_all(streams.into_iter().map(with_end));

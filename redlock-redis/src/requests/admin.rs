@@ -9,12 +9,12 @@ use redlock_core::{
 
 use super::{
     call::Call,
-    locks::{LONGEST_TOKEN, is_reserved, lock_script},
+    locks::{LONGEST_TOKEN, lock_script},
     queue::{QueueChange, passing_on},
 };
-use crate::adapter::{
-    Address, ClientError, Command, Connection, Script, Value,
-    cluster::{self, queue_key},
+use crate::{
+    adapter::{Address, ClientError, Command, Connection, Script, Value, cluster},
+    keys,
 };
 
 impl<C: Connection> Call<'_, C> {
@@ -118,7 +118,7 @@ impl<C: Connection> Call<'_, C> {
             read_page(answer, prefix).ok_or_else(|| self.unexpected_answer())?;
 
         if !locks.is_empty() {
-            let queues = locks.iter().map(|lock| queue_key(&lock.resource));
+            let queues = locks.iter().map(|lock| keys::queue(&lock.resource));
             let command = on_master(Script::QueueLengths).args(queues);
             let lengths = self.queue_lengths(command).await?;
             for (lock, length) in locks.iter_mut().zip(lengths) {
@@ -218,7 +218,7 @@ fn read_page(answer: Value, prefix: &str) -> Option<(Vec<LockEntry>, u64)> {
 /// valid UTF-8.
 fn entry(name: Vec<u8>, token: Vec<u8>, remaining: i64) -> Option<LockEntry> {
     let name = String::from_utf8(name).ok()?;
-    if is_reserved(&name) {
+    if keys::is_reserved(&name) {
         return None;
     }
     let token = match Ticket::from_value(&token) {

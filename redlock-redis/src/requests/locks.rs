@@ -12,9 +12,9 @@ use super::{
     call::{Call, lifetime},
     queue::{QueueChange, passing_on},
 };
-use crate::adapter::{
-    ClientError, Command, Connection, Script, Value,
-    cluster::{companion, queue_key, slot},
+use crate::{
+    adapter::{ClientError, Command, Connection, Script, Value, cluster::slot},
+    keys,
 };
 
 impl<C: Connection> Call<'_, C> {
@@ -125,7 +125,7 @@ impl<C: Connection> Call<'_, C> {
 
     pub(crate) fn check_name(&self, resource: &Resource) -> Result<(), NodeError> {
         let name = resource.as_str();
-        if !is_reserved(name) {
+        if !keys::is_reserved(name) {
             return Ok(());
         }
         let reason =
@@ -146,7 +146,7 @@ impl<C: Connection> Call<'_, C> {
             Ok(_) => return Err(self.unexpected_answer()),
             Err(error) => return Err(self.error(error)),
         }
-        let inspect = Command::script(Script::Inspect, [key]).arg(queue_key(resource));
+        let inspect = Command::script(Script::Inspect, [key]).arg(keys::queue(resource));
         let answer = self
             .run(inspect)
             .await
@@ -171,7 +171,7 @@ impl<C: Connection> Call<'_, C> {
         fence: Option<Fence>,
     ) -> Result<Reply, NodeError> {
         self.check_ttl(ttl)?;
-        let counter = fence.map(|_| fence_key(request.resource()));
+        let counter = fence.map(|_| keys::fence(request.resource()));
         let mut keys: Vec<_> = request.resources.iter().map(Resource::as_str).collect();
         if let Some(counter) = &counter {
             keys.push(counter);
@@ -186,7 +186,7 @@ impl<C: Connection> Call<'_, C> {
             .arg(text_or_empty(fence.map(Fence::get)))
             .arg(self.retention_millis())
             .arg(self.quarantine_micros())
-            .args(request.resources.iter().map(queue_key));
+            .args(request.resources.iter().map(keys::queue));
         self.reply_of_script(command).await
     }
 
@@ -201,7 +201,7 @@ impl<C: Connection> Call<'_, C> {
     }
 
     async fn raise_fence(&self, request: &Request, fence: Fence) -> Result<Reply, NodeError> {
-        let counter = fence_key(request.resource());
+        let counter = keys::fence(request.resource());
         let command = Command::script(Script::RaiseFence, [request.resource().as_str(), &counter])
             .token(&request.token)
             .arg(fence.get())
@@ -368,11 +368,6 @@ struct StoredKey {
 /// The maximum length of a token in bytes. A key with a longer value is not a lock.
 pub(crate) const LONGEST_TOKEN: usize = 1024;
 
-/// Whether redlocks uses a key of this name for something other than a lock.
-pub(crate) fn is_reserved(name: &str) -> bool {
-    name.starts_with("redlocks:")
-}
-
 /// A script with the resources as its keys, and the token as its first argument.
 pub(crate) fn lock_script<'a>(
     script: Script,
@@ -393,10 +388,6 @@ fn with_fence(mut reply: Reply, count: i64) -> Reply {
 /// An optional argument of a script.
 fn text_or_empty(value: Option<impl ToString>) -> String {
     value.map_or_else(String::new, |value| value.to_string())
-}
-
-fn fence_key(resource: &Resource) -> String {
-    companion("redlocks:fence", resource.as_str())
 }
 
 /// Lua calculates with floating-point numbers. Sums of values up to this limit are exact.

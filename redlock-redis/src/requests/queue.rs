@@ -5,7 +5,10 @@ use std::time::Duration;
 use redlock_core::{NodeError, Resource, ResourceSet, Ticket};
 
 use super::call::Call;
-use crate::adapter::{Command, Connection, Script, Value, cluster::queue_key};
+use crate::{
+    adapter::{Command, Connection, Script, Value},
+    keys,
+};
 
 /// What a release does with the queues before it passes the lock on.
 #[derive(Clone, Copy)]
@@ -35,7 +38,9 @@ impl<C: Connection> Call<'_, C> {
     pub(crate) async fn queue_length(&self, resource: &Resource) -> Result<usize, NodeError> {
         // The key only leads the script to the right server of a cluster.
         let command = Command::script(Script::QueueLengths, [resource.as_str()]);
-        let lengths = self.queue_lengths(command.arg(queue_key(resource))).await?;
+        let lengths = self
+            .queue_lengths(command.arg(keys::queue(resource)))
+            .await?;
         lengths
             .first()
             .copied()
@@ -57,8 +62,7 @@ impl<C: Connection> Call<'_, C> {
     /// Leaves the sign of a subscriber. A release publishes only if the lock has this sign or a
     /// queue, or if it may not read them.
     pub(crate) async fn leave_sign(&self, resource: &Resource) -> Result<(), NodeError> {
-        // The permissions for the queue cover this name. The scripts make it in the same way.
-        let sign = queue_key(resource) + "#redlocks:watched";
+        let sign = keys::subscriber_flag(resource);
         let set = Command::new("SET").key(&sign).args(["", "PX"]);
         let answer = self.send(&set.arg(SIGN_LIFETIME_MILLIS)).await;
         answer.map(drop).map_err(|error| self.error(error))
@@ -77,7 +81,7 @@ pub(crate) fn passing_on<'a>(
         QueueChange::Leave(ticket) => ("leave", ticket.to_string()),
         QueueChange::Clear => ("clear", String::new()),
     };
-    let queues = resources.iter().map(queue_key);
+    let queues = resources.iter().map(keys::queue);
     release.arg(change).arg(ticket).args(queues)
 }
 
