@@ -38,7 +38,7 @@ impl DirectConnections {
     /// it.
     ///
     /// Each step uses a connection to a single server, on which `fred` returns the redirection
-    /// itself. This only happens while the command's slot is moving, and once afterwards.
+    /// itself. This only happens while the command's hash slot is moving, and once afterwards.
     pub(crate) async fn follow_redirections(
         &self,
         cluster: &Client,
@@ -117,7 +117,7 @@ fn still_moving() -> ClientError {
     )
 }
 
-/// Enough for the former owner, the current owner, and the server to which the slot is moving.
+/// Enough for the former owner, the current owner, and the server to which the hash slot is moving.
 const MOST_STEPS: usize = 3;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

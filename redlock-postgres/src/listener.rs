@@ -1,7 +1,7 @@
 //! Receives notifications on a connection of its own, which all waiters share.
 //!
-//! A release notifies only while its row is *watched*. That mark expires, so the task renews it for
-//! as long as the lock has a subscriber in this process.
+//! A release notifies only while its row has the *subscriber flag*, the column `watched_until`. The
+//! flag expires, so the task renews it for as long as the lock has a subscriber in this process.
 
 use std::{
     collections::HashMap,
@@ -32,7 +32,7 @@ use crate::{
     client::{ClientError, Connector, ListeningConnection, within},
     config::{APPLICATION_NAME, Settings},
     locked,
-    messages::{Answer, Message, WatchedRow},
+    messages::{Answer, FlaggedRow, Message},
     table::DATABASE_ID,
     task::{Task, has_ended},
 };
@@ -45,7 +45,7 @@ pub(crate) struct Listener {
 
 struct Subscribe {
     resource: Resource,
-    row: WatchedRow,
+    row: FlaggedRow,
     caller: oneshot::Sender<Result<broadcast::Receiver<Notification>, NodeError>>,
 }
 
@@ -63,7 +63,7 @@ impl Listener {
         Self {
             batcher,
             pooler_noticed_at: Arc::clone(&worker.pooler_noticed_at),
-            task: Task::new(move |calls| worker.clone().run(calls).boxed()),
+            task: Task::new(move |requests| worker.clone().run(requests).boxed()),
         }
     }
 
@@ -82,7 +82,7 @@ impl Listener {
         }
         let row = self
             .batcher
-            .send(Message::watch(resource), Answer::watched_row)
+            .send(Message::set_flag(resource), Answer::flagged_row)
             .await?;
         let (caller, receiver) = oneshot::channel();
         let sent = self.task.send(Subscribe {
@@ -117,14 +117,18 @@ struct Worker {
 
 impl Worker {
     /// Ends with the connection, when its pool demands that, or when there are no subscribers.
-    async fn run(self, mut calls: UnboundedReceiver<Subscribe>) {
+    async fn run(self, mut requests: UnboundedReceiver<Subscribe>) {
         let rules = self.connector.pool_rules();
         let (mut connection, database_id) = match self.listen().await {
             Ok(listening) => listening,
             Err(error) => {
                 let reject = async {
-                    while let Some(call) = calls.recv().await {
-                        drop(call.caller.send(Err(error.not_sent(&self.batcher.label))));
+                    while let Some(request) = requests.recv().await {
+                        drop(
+                            request
+                                .caller
+                                .send(Err(error.not_sent(&self.batcher.label))),
+                        );
                     }
                 };
                 // Each attempt to connect costs the server a process, so the next one must wait.
@@ -145,18 +149,18 @@ impl Worker {
         };
         let interval = rules
             .idle_timeout
-            .unwrap_or(WATCH_INTERVAL)
-            .clamp(LONGEST_SILENCE, WATCH_INTERVAL);
+            .unwrap_or(FLAG_INTERVAL)
+            .clamp(LONGEST_SILENCE, FLAG_INTERVAL);
         select_biased! {
-            () = pin!(self.accept(&subscribers, &database_id, &mut calls).fuse()) => {}
+            () = pin!(self.accept(&subscribers, &database_id, &mut requests).fuse()) => {}
             () = pin!(deliveries.fuse()) => {}
-            () = pin!(self.keep_watching(&subscribers, &database_id, interval).fuse()) => {}
+            () = pin!(self.renew_flags(&subscribers, &database_id, interval).fuse()) => {}
             () = pin!(sleep(rules.max_lifetime.unwrap_or(Duration::MAX)).fuse()) => {}
             () = self.connector.pool_closed().fuse() => {}
             () = self.batcher.database.connector.pool_closed().fuse() => {}
         }
         // Close before the streams end, so that a waiter that subscribes again starts a new task.
-        calls.close();
+        requests.close();
     }
 
     /// Returns a connection that listens, and the id of its database.
@@ -198,15 +202,15 @@ impl Worker {
         within(self.settings.response_timeout, connection.script(sql)).await
     }
 
-    /// Adds subscribers, until one watches a row in another database.
+    /// Adds subscribers, until one has its row in another database.
     async fn accept(
         &self,
         subscribers: &Subscribers,
         database_id: &str,
-        calls: &mut UnboundedReceiver<Subscribe>,
+        requests: &mut UnboundedReceiver<Subscribe>,
     ) {
-        while let Some(call) = calls.recv().await {
-            if call.row.database_id != database_id {
+        while let Some(request) = requests.recv().await {
+            if request.row.database_id != database_id {
                 // Without `subscribe_with`, a failover or a change of the pool is under way.
                 let kind = if self.settings.trusts_listener {
                     FailureKind::Misconfigured
@@ -217,40 +221,39 @@ impl Worker {
                     kind,
                     "the connection for notifications leads to another database",
                 );
-                drop(call.caller.send(Err(error.not_sent(&self.batcher.label))));
+                drop(
+                    request
+                        .caller
+                        .send(Err(error.not_sent(&self.batcher.label))),
+                );
                 return;
             }
-            let new = || (call.resource, broadcast::Sender::new(BUFFER));
+            let new = || (request.resource, broadcast::Sender::new(BUFFER));
             let receiver = locked(subscribers)
-                .entry(call.row.id)
+                .entry(request.row.id)
                 .or_insert_with(new)
                 .1
                 .subscribe();
-            drop(call.caller.send(Ok(receiver)));
+            drop(request.caller.send(Ok(receiver)));
         }
     }
 
-    /// Renews the marks of the watched rows. Ends when no lock has a subscriber, or when the rows
+    /// Renews the subscriber flags. Ends when no lock has a subscriber, or when the rows
     /// are in another database, as after a failover.
-    async fn keep_watching(
-        &self,
-        subscribers: &Subscribers,
-        database_id: &str,
-        interval: Duration,
-    ) {
+    async fn renew_flags(&self, subscribers: &Subscribers, database_id: &str, interval: Duration) {
         loop {
             sleep(interval).await;
-            let watches: Vec<_> = {
+            let renewals: Vec<_> = {
                 let mut subscribers = locked(subscribers);
                 subscribers.retain(|_, (_, sender)| sender.receiver_count() > 0);
-                let watch = |(resource, _): &(Resource, _)| {
+                let renew = |(resource, _): &(Resource, _)| {
                     self.batcher
-                        .send(Message::watch(resource), Answer::watched_row)
+                        .send(Message::set_flag(resource), Answer::flagged_row)
                 };
-                subscribers.values().map(watch).collect()
+                subscribers.values().map(renew).collect()
             };
-            let rows = join_all(watches).await;
-            // A mark lasts for more than two intervals, so one failure does no harm.
+            let rows = join_all(renewals).await;
+            // A flag lasts for more than two intervals, so one failure does no harm.
             let has_moved = rows
                 .iter()
                 .flatten()
@@ -280,7 +283,7 @@ fn deliver(subscribers: &Subscribers, payload: &str) {
 
 const SAFE_PATH: &str = "SET LOCAL search_path = pg_catalog, pg_temp";
 
-const WATCH_INTERVAL: Duration = Duration::from_secs(15);
+const FLAG_INTERVAL: Duration = Duration::from_secs(15);
 const LONGEST_SILENCE: Duration = Duration::from_secs(2);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 

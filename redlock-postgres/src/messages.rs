@@ -19,8 +19,8 @@ pub(crate) struct Message {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Renewal,
-    /// Acquires, fences and watches. Only these add rows. Their commit can wait for the disk, so it
-    /// must not block `NOTIFY`.
+    /// Acquires, fences and subscriber flags. Only these add rows. Their commit can wait for the
+    /// disk, so it must not block `NOTIFY`.
     Grant,
     /// Releases, resets, and leaving a queue. Only these can send `NOTIFY`.
     Release,
@@ -31,8 +31,8 @@ pub(crate) enum Kind {
 #[derive(Clone, Default)]
 pub(crate) struct Answer(pub(crate) Value);
 
-/// A row whose releases send notifications.
-pub(crate) struct WatchedRow {
+/// A row with the subscriber flag, whose releases send notifications.
+pub(crate) struct FlaggedRow {
     /// The id as it appears in notifications.
     pub(crate) id: String,
     pub(crate) database_id: String,
@@ -84,7 +84,8 @@ impl Message {
         Self::new(Kind::Release, fields)
     }
 
-    pub(crate) fn watch(resource: &Resource) -> Self {
+    /// Sets or renews the subscriber flag of a row.
+    pub(crate) fn set_flag(resource: &Resource) -> Self {
         let fields = json!({"op": "watch", "names": names([resource])});
         Self::new(Kind::Grant, fields)
     }
@@ -175,8 +176,8 @@ impl Answer {
         length.unwrap_or(0).try_into().ok()
     }
 
-    pub(crate) fn watched_row(&self) -> Option<WatchedRow> {
-        Some(WatchedRow {
+    pub(crate) fn flagged_row(&self) -> Option<FlaggedRow> {
+        Some(FlaggedRow {
             id: self.0["id"].as_str()?.to_owned(),
             database_id: self.0["database"].as_str()?.to_owned(),
         })

@@ -31,7 +31,7 @@ IF pg_catalog.to_regclass('{table}') IS NULL THEN
         reserved_until   timestamptz,
         queue            text[] NOT NULL DEFAULT '{}', -- the tickets of waiting processes
         queue_expires_at timestamptz,
-        watched_until    timestamptz, -- until then, a release sends a notification
+        watched_until    timestamptz, -- the subscriber flag: until then, a release notifies
         sweep_at         timestamptz NOT NULL, -- when to check whether the row is still used
         id               bytea NOT NULL,
         token            bytea NOT NULL, -- a secret: it can release the lock
@@ -140,8 +140,8 @@ END $$;
 
 -- Ends the lease or reservation in a locked row, and reserves the lock for the first ticket.
 --
--- NOTIFY makes the commits of the whole server take turns, so it is sent only if a client watches
--- the row. Any role can LISTEN, so it contains no name and no token.
+-- NOTIFY makes the commits of the whole server take turns, so it is sent only if a client has set
+-- the subscriber flag of the row. Any role can LISTEN, so it contains no name and no token.
 CREATE OR REPLACE FUNCTION {routine}_pass_on(place tid, moment timestamptz, request jsonb)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE

@@ -192,11 +192,11 @@ mod tests {
         // Each batch has a clone of the connection.
         let clones = || Arc::strong_count(&connection.0);
         let idle = clones();
-        let mut calls: Vec<_> = (0..500)
+        let mut replies: Vec<_> = (0..500)
             .map(|_| batcher.send(redis::cmd("PING")).boxed())
             .collect();
-        for call in &mut calls {
-            assert!(poll!(call).is_pending());
+        for reply in &mut replies {
+            assert!(poll!(reply).is_pending());
         }
         until_idle().await;
         assert_eq!(
@@ -205,7 +205,7 @@ mod tests {
             "a batch waits for an earlier one"
         );
         assert!(clones() > idle + MOST_DIRECT);
-        drop(calls);
+        drop(replies);
         until_idle().await;
         assert_eq!(clones(), idle);
         assert_eq!(batcher.load.batched.load(Ordering::Acquire), 0);
@@ -217,9 +217,9 @@ mod tests {
         let batcher = Batcher::start(connection.clone());
         let commands = (0..20_000).map(Cmd::get);
         let send = |command| batcher.send(command).boxed();
-        let mut calls: Vec<_> = commands.clone().map(send).collect();
-        for call in &mut calls {
-            assert!(poll!(call).is_pending());
+        let mut replies: Vec<_> = commands.clone().map(send).collect();
+        for reply in &mut replies {
+            assert!(poll!(reply).is_pending());
         }
         until_idle().await;
         let expected = commands.map(|command| command.get_packed_command());

@@ -5,7 +5,7 @@
 
 use redlock_core::{Resource, SubscribeRequest, hash_tag};
 
-use crate::adapter::cluster::{in_slot, slot};
+use crate::adapter::cluster::{hash_slot, in_hash_slot};
 
 /// The key with which a handshake tries commands. It is never created.
 pub(crate) const CHECK: &str = "redlocks:check";
@@ -50,7 +50,7 @@ pub(crate) fn channels(request: &SubscribeRequest) -> impl Iterator<Item = Strin
     std::iter::once(shared).chain(own)
 }
 
-/// A cached value. A hash tag in `key` still selects the slot.
+/// A cached value. A hash tag in `key` still selects the hash slot.
 pub(crate) fn cached_value(key: &str) -> String {
     format!("redlocks:cache:{key}")
 }
@@ -65,7 +65,7 @@ pub(crate) fn python_signal(resource: &Resource) -> String {
     format!("lock-signal:{resource}")
 }
 
-/// Returns the name of a key or channel that belongs to a resource and has the same slot in a
+/// Returns the name of a key or channel that belongs to a resource and has the same hash slot in a
 /// cluster.
 ///
 /// `kind` must consist of letters and colons. Each pair of kind and resource gets a distinct name.
@@ -81,7 +81,7 @@ fn companion(kind: &str, resource: &str) -> String {
     if hash_tag(resource).is_some() {
         return [kind, "=", resource].concat();
     }
-    in_slot(&format!("{kind}#"), slot(resource)) + resource
+    in_hash_slot(&format!("{kind}#"), hash_slot(resource)) + resource
 }
 
 #[cfg(test)]
@@ -104,7 +104,11 @@ mod tests {
         let companions: HashSet<_> = names.iter().map(|name| companion("kind", name)).collect();
         assert_eq!(companions.len(), names.len());
         for name in &names {
-            assert_eq!(slot(&companion("kind", name)), slot(name), "{name}");
+            assert_eq!(
+                hash_slot(&companion("kind", name)),
+                hash_slot(name),
+                "{name}"
+            );
         }
     }
 

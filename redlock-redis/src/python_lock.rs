@@ -62,7 +62,7 @@ impl<C: Connection> From<Node<C>> for PythonLockNode<C> {
         let signal_lifetime = Ttl::new(Duration::from_secs(1)).expect("a second is a valid TTL");
         // Python holds locks without an expiry by default.
         Self {
-            node: node.with(|config| config.has_lasting_locks = true),
+            node: node.with(|config| config.has_persistent_locks = true),
             signal_lifetime,
         }
     }
@@ -113,17 +113,17 @@ impl<C: Connection> PythonLockNode<C> {
             .token(&request.token)
             .arg(self.signal_lifetime.as_millis())
             .arg(cause);
-        let call = self.node.begin().await?;
-        let answer = match call.run(command).await {
+        let exchange = self.node.begin().await?;
+        let answer = match exchange.run(command).await {
             Ok(answer) => answer,
             Err(error) if error.code() == Some("NOPERM") => {
                 let release =
                     Command::script(Script::Release, [lock.as_str()]).token(&request.token);
-                call.eval(release).await?
+                exchange.eval(release).await?
             }
-            Err(error) => return Err(call.error(error)),
+            Err(error) => return Err(exchange.error(error)),
         };
-        call.vote(answer).map(Reply::from)
+        exchange.vote(answer).map(Reply::from)
     }
 }
 

@@ -13,7 +13,7 @@ use crate::support::open;
 
 /// Creates the tests, and adds the rules that never apply to the `lacking` list. The table contains
 /// only locks, each with an expiry. It survives a restart, so there is no quarantine. It does not
-/// count subscribers: `traps` tests that their mark expires.
+/// count subscribers: `traps` tests that their flag expires.
 macro_rules! suite {
     ([$($attribute:tt)*] $subject:expr $(, lacking: $lacking:ident)?) => {
         redlock_testkit::conformance_tests! {

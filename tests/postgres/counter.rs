@@ -67,7 +67,7 @@ fn overtake_a_frozen_holder(fleet: &mut Fleet) -> bool {
     fleet.signal(frozen, Signal::STOP);
     let (next, _) = fleet.run_until(|_, step| step == "read");
     fleet.signal(frozen, Signal::CONT);
-    [frozen, next].map(|process| fleet.finish(process) != "failed") == [true; 2]
+    [frozen, next].map(|process| fleet.run_to_outcome(process) != "failed") == [true; 2]
 }
 
 /// Processes of the program `sql_counter`. They are killed when this is dropped.
@@ -115,7 +115,7 @@ impl Fleet {
     }
 
     /// Resumes a process, and returns the outcome of its transaction.
-    fn finish(&mut self, process: usize) -> String {
+    fn run_to_outcome(&mut self, process: usize) -> String {
         self.resume(process);
         let is_outcome = |other, step: &str| other == process && !is_pause(step);
         self.run_until(is_outcome).1

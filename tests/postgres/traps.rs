@@ -193,7 +193,7 @@ async fn a_release_sends_notify_only_while_there_is_a_subscriber() {
     let subscription = node.subscribe_to(&name, None).await.unwrap();
     assert!(release_notifies().await);
     drop(subscription);
-    // The node may have been renewing the mark.
+    // The node may have been renewing the subscriber flag.
     let are_silent = async || {
         pass_time(&server, "1 minute");
         !release_notifies().await
@@ -203,13 +203,13 @@ async fn a_release_sends_notify_only_while_there_is_a_subscriber() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_subscription_renews_its_mark_and_then_closes_its_connection() {
+async fn a_subscription_renews_its_flag_and_then_closes_its_connection() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     let subscription = node.subscribe_to(&resource("r"), None).await.unwrap();
     pass_time(&server, "1 minute");
     let sql = "SELECT watched_until > now() FROM redlocks.locks";
-    wait_until("the mark is renewed", async || {
+    wait_until("the subscriber flag is renewed", async || {
         server.sql(sql).unwrap() == "t"
     })
     .await;

@@ -6,7 +6,7 @@ use redlock_core::hash_tag;
 
 use super::{Address, ClientError, Command, Connection, Value};
 
-/// Asks a cluster for the masters that have slots.
+/// Asks a cluster for the masters that have hash slots.
 ///
 /// # Errors
 ///
@@ -16,12 +16,12 @@ pub async fn cluster_masters(connection: &impl Connection) -> Result<Vec<Address
     Ok(masters(answer)?.into_keys().collect())
 }
 
-/// Requests the servers of a cluster and their slots.
+/// Requests the servers of a cluster and their hash slots.
 pub(crate) fn slots_command() -> Command<'static> {
     Command::new("CLUSTER").arg("SLOTS")
 }
 
-/// The masters in the answer to [`slots_command`], each with one of its slots.
+/// The masters in the answer to [`slots_command`], each with one of its hash slots.
 pub(crate) fn masters(answer: Value) -> Result<BTreeMap<Address, u16>, ClientError> {
     let ranges = answer
         .into_array()
@@ -30,18 +30,18 @@ pub(crate) fn masters(answer: Value) -> Result<BTreeMap<Address, u16>, ClientErr
     masters.ok_or_else(ClientError::unexpected_answer)
 }
 
-/// Appends a hash tag to a name without braces, so that it belongs to this slot.
-pub(crate) fn in_slot(name: &str, slot: u16) -> String {
+/// Appends a hash tag to a name without braces, so that it belongs to this hash slot.
+pub(crate) fn in_hash_slot(name: &str, slot: u16) -> String {
     let tag = String::from_iter(tag_of_slot(slot).map(char::from));
     format!("{name}{{{tag}}}")
 }
 
-/// The slot of a key.
-pub(crate) fn slot(key: &str) -> u16 {
+/// The hash slot of a key.
+pub(crate) fn hash_slot(key: &str) -> u16 {
     crc16(hash_tag(key).unwrap_or(key).as_bytes()) % SLOTS
 }
 
-/// Extracts the master and the first slot from a `CLUSTER SLOTS` entry:
+/// Extracts the master and the first hash slot from a `CLUSTER SLOTS` entry:
 /// `[first slot, last slot, master, replicas...]`.
 fn master(range: Value) -> Option<(Address, u16)> {
     let mut range = range.into_array()?.into_iter();
@@ -61,13 +61,13 @@ fn master(range: Value) -> Option<(Address, u16)> {
     Some((Address { host, port }, slot))
 }
 
-/// Returns four characters from `@` to `O` that hash to this slot. A test shows that they exist for
-/// each slot.
+/// Returns four characters from `@` to `O` that hash to this hash slot. A test shows that they
+/// exist for each slot.
 fn tag_of_slot(slot: u16) -> [u8; 4] {
     // A search for each command would take milliseconds, and untrusted input can choose such names.
     static TAGS: LazyLock<Vec<[u8; 4]>> = LazyLock::new(|| {
         let mut tags = vec![[0; 4]; SLOTS.into()];
-        // In reverse, so that each slot ends up with its smallest tag.
+        // In reverse, so that each hash slot ends up with its smallest tag.
         for [high, low] in (0..=u16::MAX).rev().map(u16::to_be_bytes) {
             let tag = [high >> 4, high & 15, low >> 4, low & 15].map(|nibble| b'@' | nibble);
             tags[usize::from(crc16(&tag) % SLOTS)] = tag;
@@ -102,9 +102,9 @@ mod tests {
     #[test]
     fn slots_are_those_of_redis() {
         // The expected values match `CLUSTER KEYSLOT`.
-        assert_eq!(slot("123456789"), 12_739);
-        assert_eq!(slot("{user1000}.following"), slot("user1000"));
-        assert_eq!(slot("foo{}{bar}"), crc16(b"foo{}{bar}") % SLOTS);
+        assert_eq!(hash_slot("123456789"), 12_739);
+        assert_eq!(hash_slot("{user1000}.following"), hash_slot("user1000"));
+        assert_eq!(hash_slot("foo{}{bar}"), crc16(b"foo{}{bar}") % SLOTS);
     }
 
     #[test]

@@ -29,8 +29,8 @@ use super::{ServerUrl, UrlError, UrlProblem};
 /// `cluster:` and the first address. A cluster has these limits:
 ///
 /// * A failover inside the cluster can lose locks, because replication is asynchronous.
-/// * While a master is down, resources in its slots are unavailable. With `fred`, all resources
-///   are.
+/// * While a master is down, resources in its hash slots are unavailable. With `fred`, all
+///   resources are.
 /// * While a slot moves to another master, locks on one resource stay held. Fenced locks and
 ///   locks on several resources may have to wait until the move has ended, and a held lock on
 ///   several resources can be lost.

@@ -26,7 +26,7 @@ pub(crate) struct Config<C> {
     pub(crate) epoch_key: String,
     pub(crate) durability: Option<Durability>,
     /// Whether a key without an expiry can be a lock.
-    pub(crate) has_lasting_locks: bool,
+    pub(crate) has_persistent_locks: bool,
     /// Whether this node only sends late renewals. It then closes its connections when it is idle.
     pub(crate) is_backup: bool,
 }
@@ -57,7 +57,7 @@ impl<C: 'static> Config<C> {
             restart_policy: RestartPolicy::Trust,
             epoch_key: keys::EPOCH.to_owned(),
             durability: None,
-            has_lasting_locks: false,
+            has_persistent_locks: false,
             is_backup: false,
         }
     }

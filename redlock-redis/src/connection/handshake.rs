@@ -65,7 +65,7 @@ pub(crate) async fn handshake<C: Connection>(
     // Valkey has another name for this field.
     match field(&info, "redis_mode").or_else(|| field(&info, "server_mode")) {
         Some("sentinel") => return Err(is_sentinel(config)),
-        // A proxy such as Envoy calls itself a cluster, but serves all slots.
+        // A proxy such as Envoy calls itself a cluster, but serves all hash slots.
         Some("cluster") if !server.slot_errors().await?.is_empty() => {
             return Err(in_cluster(config));
         }
@@ -86,7 +86,7 @@ pub(crate) async fn handshake<C: Connection>(
 }
 
 /// The error for a server of a cluster that is used as a single server. It would grant only the
-/// locks of its own slots.
+/// locks of its own hash slots.
 pub(crate) fn in_cluster<C: 'static>(config: &Config<C>) -> ClientError {
     let url = url_for("cluster", config);
     ClientError::unusable(format!(
@@ -120,7 +120,8 @@ async fn cluster_handshake<C: Connection>(
     })
 }
 
-/// Checks the master of a cluster that has this slot. Returns whether it is known to evict keys.
+/// Checks the master of a cluster that has this hash slot. Returns whether it is known to evict
+/// keys.
 async fn check_master<C: Connection>(
     connection: &C,
     config: &Config<C>,
@@ -131,8 +132,8 @@ async fn check_master<C: Connection>(
         connection,
         address: Some(address),
         // Each master gets a key that it owns. A redirection would make the client library read all
-        // slots again.
-        key: cluster::in_slot(keys::CHECK, slot),
+        // hash slots again.
+        key: cluster::in_hash_slot(keys::CHECK, slot),
     };
     // Use only part of the connect timeout, so that one hanging master cannot fail the handshake.
     let (info, obstacle) = match within(config.connect_timeout / 4, master.greet()).await {
@@ -259,9 +260,10 @@ impl<C: Connection> Server<'_, C> {
         ))
     }
 
-    /// Reads keys in the first, the middle and the last slot of a cluster. Returns the error replies.
+    /// Reads keys in the first, the middle and the last hash slot of a cluster. Returns the error
+    /// replies.
     async fn slot_errors(&self) -> Result<Vec<ServerError>, ClientError> {
-        let keys = [0, 8192, 16_383].map(|slot| cluster::in_slot(keys::CHECK, slot));
+        let keys = [0, 8192, 16_383].map(|slot| cluster::in_hash_slot(keys::CHECK, slot));
         let questions = keys
             .iter()
             .map(|key| self.send(Command::new("PTTL").key(key)));

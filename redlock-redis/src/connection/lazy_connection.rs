@@ -1,4 +1,4 @@
-//! A place for one connection, which is opened when it is needed: [`LazyConnection`].
+//! A cell for one connection, which is opened when it is needed: [`LazyConnection`].
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -27,7 +27,7 @@ pub(crate) enum ConnectionState<T> {
     Empty,
 }
 
-/// The task's side of a [`LazyConnection`]. Dropping it takes the connection out of the slot.
+/// The task's side of a [`LazyConnection`]. Dropping it takes the connection out of the cell.
 pub(crate) struct Provider<T>(watch::Sender<Progress<T>>);
 
 struct Entry<T> {
@@ -87,8 +87,8 @@ impl<T: Clone> LazyConnection<T> {
         let Ok(runtime) = Handle::try_current() else {
             return ConnectionState::Failed;
         };
-        let slot = self.lock();
-        let Some(entry) = slot.as_ref().filter(|entry| !entry.is_abandoned(&runtime)) else {
+        let cell = self.lock();
+        let Some(entry) = cell.as_ref().filter(|entry| !entry.is_abandoned(&runtime)) else {
             return ConnectionState::Empty;
         };
         match &*entry.progress.borrow() {
@@ -99,24 +99,24 @@ impl<T: Clone> LazyConnection<T> {
         }
     }
 
-    /// Takes the connection out of the slot if it meets the condition, so that the next caller gets
+    /// Takes the connection out of the cell if it meets the condition, so that the next caller gets
     /// a new one.
     pub(crate) fn take_if(&self, condition: impl FnOnce(&T) -> bool) -> Option<T> {
-        let mut slot = self.lock();
-        let connection = match &*slot.as_ref()?.progress.borrow() {
+        let mut cell = self.lock();
+        let connection = match &*cell.as_ref()?.progress.borrow() {
             Progress::Ready(connection) if condition(connection) => connection.clone(),
             _ => return None,
         };
-        *slot = None;
+        *cell = None;
         Some(connection)
     }
 
     /// Returns the progress of the current task. If a new task is needed, also returns its side of
-    /// the slot.
+    /// the cell.
     fn enter(&self, runtime: &Handle) -> (watch::Receiver<Progress<T>>, Option<Provider<T>>) {
-        let mut slot = self.lock();
+        let mut cell = self.lock();
         let mut is_retry = false;
-        if let Some(entry) = slot.as_ref().filter(|entry| !entry.is_abandoned(runtime)) {
+        if let Some(entry) = cell.as_ref().filter(|entry| !entry.is_abandoned(runtime)) {
             match &*entry.progress.borrow() {
                 Progress::Ended => {}
                 Progress::Failed { at, .. } if at.elapsed() >= PAUSE_AFTER_FAILURE => {
@@ -126,7 +126,7 @@ impl<T: Clone> LazyConnection<T> {
             }
         }
         let (provider, progress) = watch::channel(Progress::Connecting);
-        *slot = Some(Entry {
+        *cell = Some(Entry {
             runtime: runtime.clone(),
             is_retry,
             progress: progress.clone(),
@@ -172,7 +172,7 @@ impl<T> Provider<T> {
         });
     }
 
-    /// Completes when the connection has been taken out of the slot, or the slot has been dropped.
+    /// Completes when the connection has been taken out of the cell, or the cell has been dropped.
     pub(crate) async fn unused(&self) {
         self.0.closed().await;
     }
@@ -203,9 +203,9 @@ mod tests {
     /// A slow machine only lengthens the pauses, so it cannot fail this test.
     #[tokio::test]
     async fn a_tenth_of_a_second_after_each_failure_the_next_caller_connects() {
-        let slot = LazyConnection::<()>::default();
+        let cell = LazyConnection::<()>::default();
         for _ in 0..4 {
-            let (_, provider) = slot.enter(&Handle::current());
+            let (_, provider) = cell.enter(&Handle::current());
             let provider = provider.expect("the caller starts a new attempt");
             provider.fail(NodeError::new("node", FailureKind::Unreachable));
             std::thread::sleep(Duration::from_millis(100));

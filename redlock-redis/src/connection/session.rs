@@ -40,20 +40,20 @@ pub(crate) struct Session<C> {
     is_silent: AtomicBool,
 }
 
-/// The place of a node's current session.
+/// The cell for a node's current session.
 pub(crate) type LazySession<C> = LazyConnection<Arc<Session<C>>>;
 
-/// Takes this session out of the slot, unless it was already replaced. The next request connects
+/// Takes this session out of its cell, unless it was already replaced. The next request connects
 /// again, or checks the server again if the connection is borrowed.
-pub(crate) fn leave<C>(slot: &LazySession<C>, session: &Arc<Session<C>>) {
-    slot.take_if(|current| Arc::ptr_eq(current, session));
+pub(crate) fn leave<C>(cell: &LazySession<C>, session: &Arc<Session<C>>) {
+    cell.take_if(|current| Arc::ptr_eq(current, session));
 }
 
 /// Connects, provides the session to callers, and keeps it until it ends or is no longer needed.
 /// `checked` receives the result of each check of the server.
 pub(crate) async fn run<C: Connection>(
     mut config: Arc<Config<C>>,
-    slot: Provider<Arc<Session<C>>>,
+    provider: Provider<Arc<Session<C>>>,
     checked: impl Fn(ServerInfo) + Send + Sync,
 ) {
     // Connections that the connector keeps, such as those to sentinels, end with this session.
@@ -64,16 +64,16 @@ pub(crate) async fn run<C: Connection>(
     }
     let (opened, info) = match open(&config).await {
         Ok(opened) => opened,
-        Err(error) => return slot.fail(config.connecting_failed(error)),
+        Err(error) => return provider.fail(config.connecting_failed(error)),
     };
     let session = Arc::new(Session::new(opened.connection));
     checked(info);
     // Subscribe first, so that no timeout is missed.
     let unanswered = session.unanswered.subscribe();
-    slot.ready(Arc::clone(&session));
+    provider.ready(Arc::clone(&session));
     tokio::select! {
         () = opened.ended => {}
-        () = slot.unused() => {}
+        () = provider.unused() => {}
         () = session.until_unused(), if config.is_backup => {}
         () = session.until_rejected(&config, &checked) => {}
         () = session.until_dead(&config, unanswered), if !config.connector.is_borrowed() => {}
@@ -251,10 +251,10 @@ async fn open<C: Connection>(config: &Config<C>) -> Result<(Opened<C>, ServerInf
     within(config.connect_timeout, opening).await
 }
 
-/// After this time without a call, a connection may have ended unnoticed.
+/// After this time without a request, a connection may have ended unnoticed.
 const IDLE: Duration = Duration::from_millis(100);
 
-/// The connection for late renewals is closed after one to two times this period without a call.
+/// The connection for late renewals is closed after one to two times this period without a request.
 const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How often the server of a connection in use is checked.

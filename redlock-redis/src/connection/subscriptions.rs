@@ -277,7 +277,7 @@ fn notify(waiters: &[broadcast::Sender<Notification>], notification: Notificatio
     }
 }
 
-/// Reads the message of a release: the ticket that has the reservation. Any other message calls all
+/// Reads the message of a release: the ticket that has the reservation. Any other message wakes all
 /// waiters.
 fn parse(payload: &[u8]) -> Notification {
     Notification::new(

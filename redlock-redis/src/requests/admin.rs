@@ -8,7 +8,7 @@ use redlock_core::{
 };
 
 use super::{
-    call::Call,
+    exchange::Exchange,
     locks::{LONGEST_TOKEN, lock_script},
     queue::{QueueChange, passing_on},
 };
@@ -17,7 +17,7 @@ use crate::{
     keys,
 };
 
-impl<C: Connection> Call<'_, C> {
+impl<C: Connection> Exchange<'_, C> {
     /// Implements [`LockNode::list`](redlock_core::LockNode::list).
     pub(crate) async fn list(
         &self,
@@ -112,7 +112,7 @@ impl<C: Connection> Call<'_, C> {
             .arg(cursor)
             .arg(KEYS_PER_PAGE)
             .arg(LONGEST_TOKEN as u64)
-            .arg(u64::from(self.config.has_lasting_locks));
+            .arg(u64::from(self.config.has_persistent_locks));
         let answer = self.eval(command).await?;
         let (mut locks, next) =
             read_page(answer, prefix).ok_or_else(|| self.unexpected_answer())?;

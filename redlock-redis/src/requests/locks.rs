@@ -9,15 +9,15 @@ use redlock_core::{
 };
 
 use super::{
-    call::{Call, lifetime},
+    exchange::{Exchange, lifetime},
     queue::{QueueChange, passing_on},
 };
 use crate::{
-    adapter::{ClientError, Command, Connection, Script, Value, cluster::slot},
+    adapter::{ClientError, Command, Connection, Script, Value, cluster::hash_slot},
     keys,
 };
 
-impl<C: Connection> Call<'_, C> {
+impl<C: Connection> Exchange<'_, C> {
     /// Implements [`LockNode::call`](redlock_core::LockNode::call).
     pub(crate) async fn carry_out(&self, request: &Request) -> Result<Reply, NodeError> {
         self.check_request(request)?;
@@ -65,7 +65,7 @@ impl<C: Connection> Call<'_, C> {
                 .map(|entry| self.key_state(self.stored_key(entry)?))
                 .collect(),
             Ok(_) => Err(self.unexpected_answer()),
-            // While their slot moves, the keys are on two servers.
+            // While their hash slot moves, the keys are on two servers.
             Err(error) if error.kind() == FailureKind::Resharding => one_by_one().await,
             Err(error) => Err(error),
         }
@@ -241,8 +241,8 @@ impl<C: Connection> Call<'_, C> {
     }
 
     fn check_lock(&self, value: &[u8], remaining: i64) -> Result<(), NodeError> {
-        let is_lasting = remaining == -1 && !self.config.has_lasting_locks;
-        let is_lock = (1..=LONGEST_TOKEN).contains(&value.len()) && !is_lasting;
+        let is_persistent = remaining == -1 && !self.config.has_persistent_locks;
+        let is_lock = (1..=LONGEST_TOKEN).contains(&value.len()) && !is_persistent;
         if is_lock {
             Ok(())
         } else {
@@ -340,10 +340,10 @@ impl<C: Connection> Call<'_, C> {
             return Ok(());
         }
         let first = resources.first();
-        let first_slot = slot(first.as_str());
+        let first_slot = hash_slot(first.as_str());
         let Some(other) = resources
             .iter()
-            .find(|other| slot(other.as_str()) != first_slot)
+            .find(|other| hash_slot(other.as_str()) != first_slot)
         else {
             return Ok(());
         };

@@ -1,8 +1,8 @@
 //! Translates each request into commands, and their replies into its result.
 
 mod admin;
-mod call;
+mod exchange;
 mod locks;
 mod queue;
 
-pub(crate) use self::{call::Call, queue::SIGN_INTERVAL};
+pub(crate) use self::{exchange::Exchange, queue::FLAG_INTERVAL};

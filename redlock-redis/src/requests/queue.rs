@@ -1,10 +1,11 @@
-//! The queues and signs of waiting processes. `scripts/modules/queues.lua` has their rules.
+//! The queues and subscriber flags of waiting processes. `scripts/modules/queues.lua` has their
+//! rules.
 
 use std::time::Duration;
 
 use redlock_core::{NodeError, Resource, ResourceSet, Ticket};
 
-use super::call::Call;
+use super::exchange::Exchange;
 use crate::{
     adapter::{Command, Connection, Script, Value},
     keys,
@@ -19,7 +20,7 @@ pub(crate) enum QueueChange {
     Clear,
 }
 
-impl<C: Connection> Call<'_, C> {
+impl<C: Connection> Exchange<'_, C> {
     /// Implements [`LockNode::leave_queue`](redlock_core::LockNode::leave_queue), as the release of
     /// the ticket's reservation.
     pub(crate) async fn leave_queue(
@@ -59,12 +60,12 @@ impl<C: Connection> Call<'_, C> {
         values.into_iter().map(length).collect()
     }
 
-    /// Leaves the sign of a subscriber. A release publishes only if the lock has this sign or a
+    /// Sets the subscriber flag. A release publishes only if the lock has this flag or a
     /// queue, or if it may not read them.
-    pub(crate) async fn leave_sign(&self, resource: &Resource) -> Result<(), NodeError> {
-        let sign = keys::subscriber_flag(resource);
-        let set = Command::new("SET").key(&sign).args(["", "PX"]);
-        let answer = self.send(&set.arg(SIGN_LIFETIME_MILLIS)).await;
+    pub(crate) async fn set_subscriber_flag(&self, resource: &Resource) -> Result<(), NodeError> {
+        let flag = keys::subscriber_flag(resource);
+        let set = Command::new("SET").key(&flag).args(["", "PX"]);
+        let answer = self.send(&set.arg(FLAG_LIFETIME_MILLIS)).await;
         answer.map(drop).map_err(|error| self.error(error))
     }
 }
@@ -85,8 +86,8 @@ pub(crate) fn passing_on<'a>(
     release.arg(change).arg(ticket).args(queues)
 }
 
-/// How long releases still publish after a subscriber has left its sign.
-const SIGN_LIFETIME_MILLIS: u64 = 10_000;
+/// How long releases still publish after a subscriber has set the flag.
+const FLAG_LIFETIME_MILLIS: u64 = 10_000;
 
-/// How often a subscriber leaves its sign again.
-pub(crate) const SIGN_INTERVAL: Duration = Duration::from_secs(3);
+/// How often a subscriber renews the flag.
+pub(crate) const FLAG_INTERVAL: Duration = Duration::from_secs(3);

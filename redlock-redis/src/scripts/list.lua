@@ -2,7 +2,7 @@
 -- of a cluster returns an error if it does not have all of the keys.
 local pattern, cursor, count = ARGV[1], ARGV[2], ARGV[3]
 local longest = tonumber(ARGV[4]) -- bytes of a value
-local includes_lasting = ARGV[5] == '1' -- whether keys without an expiry count
+local includes_persistent = ARGV[5] == '1' -- whether keys without an expiry count
 
 local page = redis.call('SCAN', cursor, 'MATCH', pattern, 'COUNT', count)
 local answer = {page[1]}
@@ -17,7 +17,7 @@ for _, key in ipairs(page[2]) do
   end
   if type(value) == 'string' and #value > 0 and #value <= longest then
     local remaining = redis.pcall('PTTL', key)
-    if type(remaining) == 'number' and (remaining >= 0 or remaining == -1 and includes_lasting) then
+    if type(remaining) == 'number' and (remaining >= 0 or remaining == -1 and includes_persistent) then
       answer[#answer + 1] = key
       answer[#answer + 1] = value
       answer[#answer + 1] = remaining

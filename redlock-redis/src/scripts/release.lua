@@ -17,7 +17,7 @@ for i, key in ipairs(KEYS) do
     held_by_another = key
   end
 
-  -- An error counts as a waiter: the user may have no access to the sign, or its slot may be moving.
+  -- An error counts as a waiter: the user may have no access to the subscriber flag, or its hash slot may be moving.
   if change and (change ~= 'keep' or redis.pcall('EXISTS', queue, queue .. '#redlocks:watched') ~= 0) then
     local queues, lock = require('queues'), {key = key, queue = queue}
     if change == 'join' then

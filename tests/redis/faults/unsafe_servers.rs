@@ -332,11 +332,11 @@ async fn a_server_that_has_become_a_replica_grants_nothing(adapter: Adapter) {
     let set = ResourceSet::new(names.clone()).unwrap();
     let mine = token("mine");
     node.acquire(&set, &mine, ttl(HOUR)).await.unwrap();
-    server.cmd::<()>(&["SET", "lasting", "mine"]).unwrap();
+    server.cmd::<()>(&["SET", "persistent", "mine"]).unwrap();
     server.make_read_only().unwrap();
     for error in [
         node.extend(&names[0], &mine, ttl(1)).await.unwrap_err(),
-        node.extend(&resource("lasting"), &mine, ttl(1))
+        node.extend(&resource("persistent"), &mine, ttl(1))
             .await
             .unwrap_err(),
         node.acquire(&names[0], &mine, ttl(HOUR)).await.unwrap_err(),

@@ -103,7 +103,7 @@ async fn users_need_only_the_permissions_that_they_use() {
         "allchannels",
         "+@all",
     ];
-    // The subscriber can leave no sign, so it is notified by a user that cannot look for one.
+    // The subscriber can set no flag, so it is notified by a user that cannot look for one.
     let denied = ["-subscribe", "-unsubscribe", "-ping", "-exists"];
     server.cmd::<()>(&[&user[..], &denied].concat()).unwrap();
     let [subscriber, publisher] = ["subscriber", "publisher"].map(|name| {
@@ -158,7 +158,7 @@ async fn concurrent_subscriptions_share_a_connection_and_commands() {
     let names: Vec<_> = (0..100).map(|number| number.to_string()).collect();
     let all = join_all(names.iter().map(|name| subscribe(&node, name))).await;
     assert!(all.iter().all(Result::is_ok));
-    // The other connection has left the signs.
+    // The other connection has set the subscriber flags.
     assert_eq!(server.connections().unwrap().len(), 2);
     assert!(server.calls("subscribe").unwrap() < 10);
 }

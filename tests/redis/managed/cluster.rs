@@ -62,7 +62,7 @@ impl<'a> Move<'a> {
         Resource::new(names.find(|name| owner(name) == self.target).unwrap()).unwrap()
     }
 
-    fn finish(self) {
+    fn assign_to_target(self) {
         self.cluster.finish_move(self.slot, self.target).unwrap();
     }
 }
@@ -99,7 +99,7 @@ async fn a_lock_and_its_waiter_survive_a_slow_migration(adapter: Adapter) {
     sleep(Duration::from_secs(12)).await;
     assert!(guard.is_valid(), "the TTL is ten seconds");
     assert!(!fenced.is_finished() && !plain.is_finished());
-    moving.finish();
+    moving.assign_to_target();
 
     assert!(guard.release().await.is_released());
     for waiter in [fenced, plain] {
@@ -121,7 +121,7 @@ async fn a_free_resource_can_be_locked_while_its_slot_moves(adapter: Adapter) {
     let guard = first.lock("r").try_acquire().await.unwrap().unwrap();
     assert_eq!(cluster[moving.target].keys().unwrap(), ["r"]);
     assert!(second.lock("r").try_acquire().await.unwrap().is_none());
-    moving.finish();
+    moving.assign_to_target();
     assert!(second.lock("r").try_acquire().await.unwrap().is_none());
     assert!(guard.release().await.is_released());
 }

@@ -288,17 +288,17 @@ async fn notifications_are_received_over_a_unix_socket(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "slow"]
-    a_subscriber_leaves_its_sign_again_and_ends_if_it_cannot
+    a_subscriber_renews_its_flag_and_ends_if_it_cannot
 );
-async fn a_subscriber_leaves_its_sign_again_and_ends_if_it_cannot(adapter: Adapter) {
-    const SIGN: &str = "redlocks:queue:{r}#redlocks:watched";
+async fn a_subscriber_renews_its_flag_and_ends_if_it_cannot(adapter: Adapter) {
+    const FLAG: &str = "redlocks:queue:{r}#redlocks:watched";
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let stream = node.subscribe_to(&resource("r"), None).await.unwrap();
-    assert!(server.cmd::<bool>(&["DEL", SIGN]).unwrap());
+    assert!(server.cmd::<bool>(&["DEL", FLAG]).unwrap());
     // Meanwhile, the stream is not polled.
     until(PATIENCE, async || {
-        (1..=10_000).contains(&server.cmd::<i64>(&["PTTL", SIGN]).unwrap())
+        (1..=10_000).contains(&server.cmd::<i64>(&["PTTL", FLAG]).unwrap())
     })
     .await;
     server.fill_memory().unwrap();
@@ -307,9 +307,9 @@ async fn a_subscriber_leaves_its_sign_again_and_ends_if_it_cannot(adapter: Adapt
 
 each_adapter!(
     #[ignore = "slow"]
-    the_sign_of_a_dropped_subscription_expires
+    the_flag_of_a_dropped_subscription_expires
 );
-async fn the_sign_of_a_dropped_subscription_expires(adapter: Adapter) {
+async fn the_flag_of_a_dropped_subscription_expires(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let keys = || server.cmd::<u64>(&["DBSIZE"]).unwrap();

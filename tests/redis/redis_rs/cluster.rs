@@ -192,7 +192,7 @@ async fn subscriptions_continue_on_another_server() {
         !clients.is_empty()
     };
     let place = (0..3).find(|place| has_subscriber(*place)).unwrap();
-    // A subscriber leaves a sign beside the lock, so the lock's own master must be up.
+    // A subscriber sets a flag beside the lock, so the lock's own master must be up.
     let name = resource(&name_on(&cluster, (place + 1) % 3));
     cluster[place].kill();
     assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);

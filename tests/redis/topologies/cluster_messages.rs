@@ -92,7 +92,7 @@ async fn subscribers_are_notified_before_during_and_after_resharding(adapter: Ad
         acquire(&node).await;
         cluster.begin_move(slot, target).unwrap();
         assert_release_notifies(&cluster, &node, &mut stream).await;
-        // Now the key is on the new master, and the sign on the old one.
+        // Now the key is on the new master, and the subscriber flag on the old one.
         acquire(&node).await;
         assert_release_notifies(&cluster, &node, &mut stream).await;
 
@@ -104,9 +104,11 @@ async fn subscribers_are_notified_before_during_and_after_resharding(adapter: Ad
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_user_without_access_to_signs_publishes_and_stays_subscribed
+    a_user_without_access_to_subscriber_flags_publishes_and_stays_subscribed
 );
-async fn a_user_without_access_to_signs_publishes_and_stays_subscribed(adapter: Adapter) {
+async fn a_user_without_access_to_subscriber_flags_publishes_and_stays_subscribed(
+    adapter: Adapter,
+) {
     let cluster = Cluster::start().unwrap();
     for server in cluster.iter() {
         server

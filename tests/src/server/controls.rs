@@ -76,7 +76,7 @@ impl Server {
 
 /// Methods that inspect keys, connections and command counts.
 impl Server {
-    /// The names of all keys, sorted. The signs of subscribers are left out, because they are never
+    /// The names of all keys, sorted. Subscriber flags are left out, because they are never
     /// deleted, but expire within seconds.
     pub fn keys(&self) -> Result<Vec<String>, ServerError> {
         let mut keys: Vec<String> = self.cmd(&["KEYS", "*"])?;

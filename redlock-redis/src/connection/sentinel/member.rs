@@ -52,9 +52,9 @@ impl<C: Connection> Sentinel<C> {
 
     /// Asks for the address of the master. `limit` applies to connecting, and to each query.
     pub(super) async fn master(&self, limit: Duration) -> Answer {
-        let start = |slot| {
+        let start = |provider| {
             let name = Arc::clone(&self.master_name);
-            serve_queries(Arc::clone(&self.connector), name, limit, slot)
+            serve_queries(Arc::clone(&self.connector), name, limit, provider)
         };
         let label = LABEL.into();
         let mut failure = NodeError::new(LABEL, FailureKind::Closed);
@@ -78,7 +78,7 @@ impl<C: Connection> Sentinel<C> {
         &self,
         limit: Duration,
     ) -> Result<watch::Receiver<()>, NodeError> {
-        let start = |slot| report_failovers(Arc::clone(&self.connector), limit, slot);
+        let start = |provider| report_failovers(Arc::clone(&self.connector), limit, provider);
         let mut failovers = self.failovers.get(&LABEL.into(), limit, start).await?;
         failovers.mark_unchanged();
         Ok(failovers)
@@ -93,33 +93,33 @@ async fn serve_queries<C: Connection>(
     connector: SharedConnector<C>,
     master_name: Arc<str>,
     limit: Duration,
-    slot: Provider<mpsc::UnboundedSender<Caller>>,
+    provider: Provider<mpsc::UnboundedSender<Caller>>,
 ) {
     let describe = |error: ClientError| error.of_connecting(&LABEL.into(), connector.password());
     let mut opened = match within(limit, connector.connect(limit)).await {
         Ok(opened) => opened,
-        Err(error) => return slot.fail(describe(error)),
+        Err(error) => return provider.fail(describe(error)),
     };
     let (sender, callers) = mpsc::unbounded();
     let mut batches = callers.ready_chunks(CALLERS_PER_QUERY);
-    slot.ready(sender);
+    provider.ready(sender);
     loop {
         let callers = tokio::select! {
             Some(callers) = batches.next() => callers,
             () = &mut opened.ended => break,
-            () = slot.unused() => break,
+            () = provider.unused() => break,
         };
         match within(limit, query(&opened.connection, &master_name)).await {
             Ok(master) => reply(callers, &Ok(master)),
             Err(error) => {
-                // Leave the slot first, so that the next query gets a new connection.
-                drop(slot);
+                // Empty the cell first, so that the next query gets a new connection.
+                drop(provider);
                 return reply(callers, &Err(describe(error)));
             }
         }
     }
     // The same applies to callers that are still queued.
-    drop(slot);
+    drop(provider);
 }
 
 fn reply(callers: Vec<Caller>, answer: &Answer) {
@@ -147,7 +147,7 @@ async fn query(connection: &impl Connection, name: &str) -> Result<Option<Addres
 async fn report_failovers<C: Connection>(
     connector: SharedConnector<C>,
     limit: Duration,
-    slot: Provider<watch::Receiver<()>>,
+    provider: Provider<watch::Receiver<()>>,
 ) {
     let subscribed = within(limit, async {
         let mut subscriber = connector.subscriber(limit).await?.connection;
@@ -156,17 +156,19 @@ async fn report_failovers<C: Connection>(
     });
     let mut subscriber = match subscribed.await {
         Ok(subscriber) => subscriber,
-        Err(error) => return slot.fail(error.of_connecting(&LABEL.into(), connector.password())),
+        Err(error) => {
+            return provider.fail(error.of_connecting(&LABEL.into(), connector.password()));
+        }
     };
     let (failovers, receiver) = watch::channel(());
-    slot.ready(receiver);
+    provider.ready(receiver);
     loop {
         tokio::select! {
             event = subscriber.next() => match event {
                 SubscriberEvent::Closed => return,
                 _ => failovers.send_replace(()),
             },
-            () = slot.unused() => return,
+            () = provider.unused() => return,
         }
     }
 }

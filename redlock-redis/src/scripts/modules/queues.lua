@@ -1,7 +1,7 @@
 -- A queue is a sorted set of tickets with equal scores, so it has the order of their texts.
 --
 -- Its name is an argument and not a key. As a key, it would fail the whole script if the user may not access it, or
--- while its slot moves. All errors about it are ignored.
+-- while its hash slot moves. All errors about it are ignored.
 --
 -- A `lock` is a table with the names of its `key` and its `queue`, and the `value` that the script has found in the key.
 local queues = {}
@@ -50,7 +50,8 @@ function queues.is_free_for(lock, ticket)
 end
 
 function queues.join(lock, ticket)
-  -- While a slot moves, this fails unless the server has both keys. A second copy of the queue would stop the move.
+  -- While a hash slot moves, this fails unless the server has both keys. A second copy of the queue would stop the
+  -- move.
   local is_here = type(redis.pcall('EXISTS', lock.key, lock.queue)) == 'number'
   if is_here and type(redis.pcall('ZADD', lock.queue, 0, ticket)) == 'number' then
     if remaining_life(lock.queue) < LIFETIME then

@@ -1,4 +1,4 @@
-//! The commands of one request, and the conversion of their replies and errors: [`Call`].
+//! The commands of one request, and the conversion of their replies and errors: [`Exchange`].
 //!
 //! The modules `locks`, `queue` and `admin` add a method to it for each kind of request.
 
@@ -15,14 +15,14 @@ use crate::{
 };
 
 /// The commands of one request, which go over the same connection.
-pub(crate) struct Call<'a, C> {
+pub(crate) struct Exchange<'a, C> {
     pub(crate) config: &'a Config<C>,
-    /// The slot from which `session` was taken.
-    pub(crate) slot: &'a LazySession<C>,
+    /// The cell from which `session` was taken.
+    pub(crate) cell: &'a LazySession<C>,
     pub(crate) session: Arc<Session<C>>,
 }
 
-impl<C: Connection> Call<'_, C> {
+impl<C: Connection> Exchange<'_, C> {
     pub(crate) fn label(&self) -> &Arc<str> {
         &self.config.label
     }
@@ -40,7 +40,7 @@ impl<C: Connection> Call<'_, C> {
         };
         // The client of a cluster replaces its connections itself.
         if error.ends_connection() && !self.is_cluster() {
-            session::leave(self.slot, &self.session);
+            session::leave(self.cell, &self.session);
         }
         Err(match error.code() {
             Some("ASK" | "MOVED") if self.is_cluster() => ClientError::not_sent(
