@@ -27,12 +27,13 @@ use crate::{
 impl FromUrl for FredConnection {
     fn connector(url: &NodeUrl) -> Result<SharedConnector<Self>, UrlError> {
         match url {
-            NodeUrl::Server(url) => server(url),
-            NodeUrl::Cluster(urls) if cfg!(feature = "cluster") => cluster(urls),
+            NodeUrl::Server(url) => server_connector(url),
+            NodeUrl::Cluster(urls) if cfg!(feature = "cluster") => cluster_connector(urls),
             NodeUrl::Cluster(_) => Err(UrlProblem::NoCluster.into()),
             #[cfg(feature = "sentinel")]
             NodeUrl::Sentinel(url) => {
-                let sentinels = redlock_redis::Sentinels::open(url, server, server)?;
+                let sentinels =
+                    redlock_redis::Sentinels::open(url, server_connector, server_connector)?;
                 Ok(Arc::new(sentinels))
             }
             #[cfg(not(feature = "sentinel"))]
@@ -43,9 +44,9 @@ impl FromUrl for FredConnection {
 
 impl IntoConnector<FredConnection> for Config {
     fn into_connector(self) -> Result<SharedConnector<FredConnection>, ConfigError> {
-        check(&self)?;
+        check_config(&self)?;
         let has_provider = self.credential_provider.is_some();
-        let connector = of_config(self);
+        let connector = connector_for_config(self);
         if has_provider {
             return Ok(Arc::new(ChangingLogin::new(connector)));
         }
@@ -63,7 +64,7 @@ pub(crate) fn label(config: &Config) -> String {
         .server
         .hosts()
         .first()
-        .map(address)
+        .map(host_and_port)
         .unwrap_or_default();
     match &config.server {
         ServerConfig::Clustered { .. } => format!("cluster:{first}"),
@@ -74,20 +75,20 @@ pub(crate) fn label(config: &Config) -> String {
     }
 }
 
-fn of_config(config: Config) -> SharedConnector<FredConnection> {
+fn connector_for_config(config: Config) -> SharedConnector<FredConnection> {
     #[cfg(feature = "sentinel")]
-    if let Some(sentinels) = sentinels(&config) {
+    if let Some(sentinels) = sentinel_connector(&config) {
         return Arc::new(sentinels);
     }
     Arc::new(ConfigConnector::new(config))
 }
 
-fn server(url: &ServerUrl) -> Result<SharedConnector<FredConnection>, UrlError> {
-    Ok(Arc::new(ConfigConnector::new(config(url)?)))
+fn server_connector(url: &ServerUrl) -> Result<SharedConnector<FredConnection>, UrlError> {
+    Ok(Arc::new(ConfigConnector::new(config_from_url(url)?)))
 }
 
-fn cluster(urls: &[ServerUrl]) -> Result<SharedConnector<FredConnection>, UrlError> {
-    let first = config(urls.first().ok_or(UrlProblem::Missing)?)?;
+fn cluster_connector(urls: &[ServerUrl]) -> Result<SharedConnector<FredConnection>, UrlError> {
+    let first = config_from_url(urls.first().ok_or(UrlProblem::Missing)?)?;
     let hosts = urls.iter().filter_map(|url| match &url.address {
         ServerAddress::Host { host, port, .. } => Some((host, *port)),
         ServerAddress::Socket(_) => None,
@@ -193,7 +194,7 @@ impl Connector<FredConnection> for ConfigConnector {
 }
 
 /// Creates a configuration with the settings of a URL.
-fn config(url: &ServerUrl) -> Result<Config, UrlProblem> {
+fn config_from_url(url: &ServerUrl) -> Result<Config, UrlProblem> {
     let database = u8::try_from(url.database).map_err(|_| UrlProblem::HighDatabase)?;
     let config = Config {
         server: match &url.address {
@@ -225,7 +226,7 @@ fn config(url: &ServerUrl) -> Result<Config, UrlProblem> {
 
 /// Returns a connector that follows the master, if the configuration names sentinels.
 #[cfg(feature = "sentinel")]
-fn sentinels(config: &Config) -> Option<redlock_redis::Sentinels<FredConnection>> {
+fn sentinel_connector(config: &Config) -> Option<redlock_redis::Sentinels<FredConnection>> {
     let ServerConfig::Sentinel {
         hosts,
         service_name,
@@ -263,7 +264,8 @@ fn sentinels(config: &Config) -> Option<redlock_redis::Sentinels<FredConnection>
     ))
 }
 
-fn check(config: &Config) -> Result<(), ConfigError> {
+/// Rejects a configuration that cannot be used for locks, and names the field.
+fn check_config(config: &Config) -> Result<(), ConfigError> {
     let fail = |field, problem| {
         Err(ConfigError::new(format!(
             "the field `{field}` of the configuration {problem}"
@@ -331,7 +333,7 @@ fn with_tls(_: Config) -> Result<Config, UrlProblem> {
     Err(UrlProblem::NoTls)
 }
 
-fn address(server: &Server) -> String {
+fn host_and_port(server: &Server) -> String {
     ServerAddress::Host {
         host: server.host.to_string(),
         port: server.port,
@@ -346,7 +348,7 @@ mod tests {
 
     #[test]
     fn a_url_sets_all_of_the_configuration() {
-        let parse = |url: &str| config(&ServerUrl::parse(url).unwrap()).unwrap();
+        let parse = |url: &str| config_from_url(&ServerUrl::parse(url).unwrap()).unwrap();
         let config = parse("redis://u%40:p%2Fw@h:7/255?protocol=3");
         assert_eq!(config.server, ServerConfig::new_centralized("h", 7));
         assert_eq!(config.username.as_deref(), Some("u@"));
