@@ -138,7 +138,7 @@ pub(crate) fn serve(
         respond(&Ok(()))?;
         while let Some(line) = requests.recv().await {
             let result = match serde_json::from_str(&line) {
-                Ok(request) => carry_out(request, &client).await,
+                Ok(request) => execute(request, &client).await,
                 Err(error) => Err(error.into()),
             };
             respond(&result.map_err(|error| error.to_string()))?;
@@ -148,7 +148,7 @@ pub(crate) fn serve(
     runtime.block_on(served)?
 }
 
-async fn carry_out(
+async fn execute(
     request: Request,
     client: &Arc<dyn LockClient>,
 ) -> Result<serde_json::Value, Failure> {

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_an_error_of_the_client_library_a_command_may_have_been_carried_out() {
+    fn after_an_error_of_the_client_library_a_command_may_have_been_executed() {
         for (error, expected) in [
             (ErrorKind::Timeout, FailureKind::TimedOut),
             (ErrorKind::IO, FailureKind::Closed),

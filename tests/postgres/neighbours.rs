@@ -135,7 +135,7 @@ async fn the_node_takes_no_advisory_lock_that_another_role_could_hold() {
 }
 
 #[tokio::test]
-async fn a_release_is_carried_out_while_another_program_blocks_notify() {
+async fn a_release_is_executed_while_another_program_blocks_notify() {
     let server = Postgres::start().unwrap();
     let node = holder(&server).await;
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());

@@ -29,7 +29,7 @@ pub(crate) struct Subscriptions {
     enough: usize,
     /// The ID of the ticket that this waiter has, or will take.
     pub(super) ticket_id: Option<u32>,
-    /// The time of the last subscription or notification. A quiet period may have begun then.
+    /// The time of the last subscription or notification. A throttle interval may have begun then.
     pub(super) heard_at: Moment,
     nodes: Arc<Nodes>,
 }

@@ -82,9 +82,9 @@ impl WaitPlan {
         let check_at = now.after(CHECK_INTERVAL);
         let (earliest, retry_at) = match BlockedBy::of(responses) {
             BlockedBy::Holder(holder) if context.subscribed && holder.notifies_waiters() => {
-                // During a quiet period, the lock can pass to a dead waiter unnoticed.
-                let is_quiet = attempted_at < heard_at.after(Notification::QUIET_PERIOD);
-                let check_at = if is_quiet {
+                // During a throttle interval, the lock can pass to a dead waiter unnoticed.
+                let is_throttled = attempted_at < heard_at.after(Notification::QUIET_PERIOD);
+                let check_at = if is_throttled {
                     heard_at.after(LONGEST_SILENCE)
                 } else {
                     check_at
@@ -246,8 +246,8 @@ fn votes(responses: &Responses, holder: Fingerprint) -> usize {
 /// The resolution of timers, and of the expiry times that nodes report.
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-/// While the queue moves, a notification follows each quiet period. After this time without one,
-/// the lock is held for long, or was reserved for a dead waiter. An attempt shows which.
+/// While the queue moves, a notification follows each throttle interval. After this time without
+/// one, the lock is held for long, or was reserved for a dead waiter. An attempt shows which.
 const LONGEST_SILENCE: Duration = Notification::QUIET_PERIOD.saturating_mul(2);
 
 /// How often a subscribed waiter tries without a notification, which can be lost without any error.

@@ -38,8 +38,8 @@ pub struct Notification {
 }
 
 impl Notification {
-    /// After a node has named a ticket to all subscribers of a resource, it may notify only the
-    /// next waiter for this long.
+    /// The throttle interval. After a node has named a ticket to all subscribers of a resource, it
+    /// may notify only the next waiter for this long.
     pub const QUIET_PERIOD: Duration = Duration::from_millis(100);
 
     /// Creates a notification for the waiter with this ticket, or for all.

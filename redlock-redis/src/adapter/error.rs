@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn the_code_tells_whether_the_command_may_have_been_carried_out() {
+    fn the_code_tells_whether_the_command_may_have_been_executed() {
         for (text, kind, delivery) in [
             (
                 "OOM used memory > 'maxmemory'",

@@ -195,7 +195,7 @@ impl Hub {
                 request = requests.next() => {
                     let Some(first) = request else { return Ok(()) };
                     let queued = iter::from_fn(|| requests.next().now_or_never().flatten());
-                    self.carry_out(iter::once(first).chain(queued).collect()).await?;
+                    self.execute(iter::once(first).chain(queued).collect()).await?;
                 }
                 () = sleep_until(self.heard + limit) => {
                     if is_idle {
@@ -208,7 +208,7 @@ impl Hub {
         }
     }
 
-    async fn carry_out(&mut self, requests: Vec<Request>) -> Result<(), ClientError> {
+    async fn execute(&mut self, requests: Vec<Request>) -> Result<(), ClientError> {
         let mut new: HashMap<String, Vec<NewWaiter>> = HashMap::new();
         let mut left = Vec::new();
         for request in requests {

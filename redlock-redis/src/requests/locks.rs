@@ -19,7 +19,7 @@ use crate::{
 
 impl<C: Connection> Exchange<'_, C> {
     /// Implements [`LockNode::call`](redlock_core::LockNode::call).
-    pub(crate) async fn carry_out(&self, request: &Request) -> Result<Reply, NodeError> {
+    pub(crate) async fn execute(&self, request: &Request) -> Result<Reply, NodeError> {
         self.check_request(request)?;
         let is_plain = !self.config.has_quarantine();
         let reply = match (request.operation, request.resources.only()) {

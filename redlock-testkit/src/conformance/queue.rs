@@ -56,7 +56,7 @@ pub(super) async fn all_waiters_are_notified_after_a_quiet_period(
     reserve(context, &[1, 2, 3]).await?;
     other.next(context).await?;
     context.sleep(Notification::QUIET_PERIOD * 2).await;
-    // A waiter that joins the queue does not prolong the quiet period.
+    // A waiter that joins the queue does not prolong the throttle interval.
     refused(acquire(context, &name, ticket(4)).await?.vote)?;
     context.node.leave_queue(&(&name).into(), ticket(1)).await?;
     let next = other.next(context).await?.next;

@@ -56,7 +56,7 @@ fn a_lost_request_changes_nothing_and_a_lost_reply_does() {
 }
 
 #[test]
-fn a_duplicate_is_carried_out_twice() {
+fn a_duplicate_is_executed_twice() {
     let fixture = fixture();
     fixture
         .node

@@ -257,7 +257,7 @@ impl State {
 
     fn pass_on(&mut self, resource: &Resource, now: ServerTime) {
         let next = self.store.queues.pass_on(resource, now);
-        let only = next.filter(|_| !self.store.queues.start_quiet_period(resource, now));
+        let only = next.filter(|_| !self.store.queues.start_throttle_interval(resource, now));
         self.subscribers
             .notify(resource, Notification::new(next), only);
     }

@@ -87,7 +87,7 @@ fn a_node_that_forgets_restarts_empty() {
 }
 
 #[test]
-fn a_hung_node_carries_out_requests_later_although_their_callers_have_gone() {
+fn a_hung_node_executes_requests_later_although_their_callers_have_gone() {
     let fixture = fixture();
     fixture.node.hang();
     let token = token("t");

@@ -95,7 +95,7 @@ impl Transport {
             let arguments = arguments.clone();
             // The node carries out the duplicate even if it hangs at first. The reply is not
             // needed.
-            self.carry_out(arrival, move || drop(call(node, arguments).now_or_never()));
+            self.execute(arrival, move || drop(call(node, arguments).now_or_never()));
         }
         let reply = if random.chance(network.close_early) {
             self.fail(reply, self.node.error(FailureKind::Closed));
@@ -105,7 +105,7 @@ impl Transport {
         };
         let arrival = self.arrival(connection, MessageKind::Request);
         let link = Arc::clone(self);
-        self.carry_out(arrival, move || {
+        self.execute(arrival, move || {
             link.sim.remark(format_args!(
                 "  {} received {name} {arguments:?}",
                 link.node.label()
@@ -126,7 +126,7 @@ impl Transport {
     }
 
     /// Runs `request` when it has arrived, and the node has finished all earlier ones.
-    fn carry_out(self: &Arc<Self>, arrival: Moment, request: impl FnOnce() + Send + 'static) {
+    fn execute(self: &Arc<Self>, arrival: Moment, request: impl FnOnce() + Send + 'static) {
         let link = Arc::clone(self);
         self.sim.at(arrival, move || {
             let now = link.sim.now();

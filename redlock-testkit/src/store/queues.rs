@@ -21,7 +21,7 @@ struct Queue {
     tickets: BTreeSet<Ticket>,
     expires: u64,
     /// The first millisecond in which a release notifies all subscribers again.
-    quiet_until: u64,
+    throttled_until: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -142,14 +142,15 @@ impl Queues {
         Some(ticket)
     }
 
-    /// Starts a quiet period, which ends early with its queue. Returns false if one is running.
-    pub(crate) fn start_quiet_period(&mut self, resource: &Resource, now: ServerTime) -> bool {
+    /// Starts a throttle interval, which ends early with its queue. Returns false if one is
+    /// running.
+    pub(crate) fn start_throttle_interval(&mut self, resource: &Resource, now: ServerTime) -> bool {
         let Some(queue) = self.queues.get_mut(resource) else {
             return true;
         };
-        let has_ended = queue.quiet_until <= now.millis();
+        let has_ended = queue.throttled_until <= now.millis();
         if has_ended {
-            queue.quiet_until = now.millis().saturating_add(QUIET_MILLIS);
+            queue.throttled_until = now.millis().saturating_add(THROTTLE_MILLIS);
         }
         has_ended
     }
@@ -178,5 +179,5 @@ impl Queues {
 }
 
 const QUEUE_LIFETIME_MILLIS: u64 = 15_000;
-const QUIET_MILLIS: u64 = Notification::QUIET_PERIOD.as_millis() as u64;
+const THROTTLE_MILLIS: u64 = Notification::QUIET_PERIOD.as_millis() as u64;
 const MAX_TICKETS: usize = 1024;

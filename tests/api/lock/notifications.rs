@@ -28,7 +28,7 @@ async fn a_release_wakes_a_waiter_of_another_client() {
     let waiting = tokio::spawn(async move { there.lock("r").timeout(SECOND).await });
     sleep(300 * MS).await;
     // One acquire by the holder, and three by the waiter: before and after it has subscribed, and
-    // after a possible quiet period.
+    // after a possible throttle interval.
     assert_eq!(nodes.memory(0).calls().acquire, 4, "the waiter is polling");
     guard.release().await;
     let next = waiting.await.unwrap().unwrap();

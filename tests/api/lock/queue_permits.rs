@@ -117,7 +117,7 @@ fn a_waiter_on_a_runtime_that_ends_or_stands_still_does_not_block_another_runtim
 
 /// The background task belongs to a runtime that is not running.
 #[test]
-fn a_release_that_is_not_carried_out_blocks_the_queue_only_for_a_while() {
+fn a_release_that_is_not_executed_blocks_the_queue_only_for_a_while() {
     let first = paused_runtime();
     let second = paused_runtime();
     let redlock = {

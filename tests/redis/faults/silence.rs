@@ -94,8 +94,8 @@ async fn requests_to_a_silent_server_fail_at_once(adapter: Adapter) {
     until(RETURN, || votes(&node)).await;
 }
 
-each_adapter!(after_a_hang_requests_are_carried_out_once_and_in_order);
-async fn after_a_hang_requests_are_carried_out_once_and_in_order(adapter: Adapter) {
+each_adapter!(after_a_hang_requests_are_executed_once_and_in_order);
+async fn after_a_hang_requests_are_executed_once_and_in_order(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter
         .node(&server)

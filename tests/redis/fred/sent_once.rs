@@ -59,7 +59,7 @@ async fn a_dropped_command_is_not_sent_again_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_without_an_answer_is_carried_out_once() {
+async fn a_command_without_an_answer_is_executed_once() {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     for node in nodes(Config::from_url(&proxy.url()).unwrap()).await {

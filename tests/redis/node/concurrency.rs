@@ -220,8 +220,8 @@ async fn concurrent_requests_receive_their_own_answers(adapter: Adapter) {
     }
 }
 
-each_adapter!(a_dropped_acquire_is_carried_out_before_its_release);
-async fn a_dropped_acquire_is_carried_out_before_its_release(adapter: Adapter) {
+each_adapter!(a_dropped_acquire_is_executed_before_its_release);
+async fn a_dropped_acquire_is_executed_before_its_release(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     node.check().await.unwrap();

@@ -126,7 +126,7 @@ fn break_assumption(
                     }
                     BrokenAssumption::SmallDrift => node.clock_rate(1.3),
                     // Nothing to schedule: the links are already set up to refuse releases.
-                    BrokenAssumption::ReleasesAreCarriedOut => {}
+                    BrokenAssumption::ReleasesAreExecuted => {}
                 }
             }
         });

@@ -50,7 +50,7 @@ pub(crate) enum BrokenAssumption {
     /// The clocks of nodes run faster than the drift allowance covers.
     SmallDrift,
     /// Nodes answer a release with "not held", and keep the key.
-    ReleasesAreCarriedOut,
+    ReleasesAreExecuted,
 }
 
 impl Settings {

@@ -97,7 +97,7 @@ fn too_much_clock_drift_is_detected_on_the_nodes() {
 
 #[test]
 fn keys_that_are_not_released_are_detected() {
-    let faults = |random: &_| Settings::broken(random, BrokenAssumption::ReleasesAreCarriedOut);
+    let faults = |random: &_| Settings::broken(random, BrokenAssumption::ReleasesAreExecuted);
     assert_detected(Kind::Leftover, faults);
 }
 

@@ -117,7 +117,7 @@ impl SimRun {
             .await;
         if !matches!(
             self.settings.broken,
-            None | Some(BrokenAssumption::ReleasesAreCarriedOut)
+            None | Some(BrokenAssumption::ReleasesAreExecuted)
         ) {
             return;
         }
@@ -228,7 +228,7 @@ impl SimRun {
 /// The node behind the link. It refuses releases if the scenario requires that.
 fn node(link: SimLink, client: &SimClient, settings: &Settings) -> FaultyNode<SimLink> {
     let node = FaultyNode::new(link, client.shared());
-    if settings.broken == Some(BrokenAssumption::ReleasesAreCarriedOut) {
+    if settings.broken == Some(BrokenAssumption::ReleasesAreExecuted) {
         node.rule(|kind, _| match kind {
             RequestKind::Release => Fault::Refuse,
             _ => Fault::None,

@@ -161,10 +161,10 @@ fn run(recorder: &Recorder, plan: impl Fn(&SimRandom) -> Plan) {
         cluster.nodes()[node].crash();
     }
     let checker = Arc::new(Checker::new(recorder));
-    sim.block_on(carry_out(&plan, &sim, &cluster, &checker));
+    sim.block_on(execute(&plan, &sim, &cluster, &checker));
 }
 
-async fn carry_out(plan: &Plan, sim: &SimRuntime, cluster: &SimCluster, checker: &Arc<Checker>) {
+async fn execute(plan: &Plan, sim: &SimRuntime, cluster: &SimCluster, checker: &Arc<Checker>) {
     let random = sim.random();
     let start = |list| Process::new(sim, cluster, list).start(plan.work, checker);
     let mut fleet: Vec<_> = (0..PROCESSES).map(|_| start(plan.lists[0])).collect();

@@ -100,7 +100,7 @@ fn a_busy_lock_wakes_each_waiter_about_ten_times_a_second() {
 }
 
 #[test]
-fn a_dead_waiter_is_noticed_if_its_turn_comes_during_a_quiet_period() {
+fn a_dead_waiter_is_noticed_if_its_turn_comes_during_a_throttle_interval() {
     let fleet = Fleet::new(3, MS / 10);
     let guard = fleet.acquire(fleet.process().lock("r"));
     let mut first = fleet.process().lock("r").into_future();
@@ -109,7 +109,7 @@ fn a_dead_waiter_is_noticed_if_its_turn_comes_during_a_quiet_period() {
     fleet.poll_for(5 * MS, &mut dead);
     drop(guard);
     let guard = fleet.sim.block_on(first).unwrap();
-    // This waiter has missed the notification that began the quiet period.
+    // This waiter has missed the notification that began the throttle interval.
     let mut last = fleet.process().lock("r").into_future();
     fleet.poll_for(5 * MS, &mut last);
     drop(guard);

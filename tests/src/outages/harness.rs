@@ -51,8 +51,8 @@ pub(super) struct Harness<S> {
 /// Whether the server carries out a request although its call fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Execution {
-    CarriedOut,
-    NotCarriedOut,
+    Executed,
+    NotExecuted,
 }
 
 pub(super) const ACQUIRE: Operation = Operation::Acquire {
@@ -122,7 +122,7 @@ impl<S: Store> Harness<S> {
         let Err(error) = answer else {
             return Err(format!("{operation:?} was answered in an outage: {answer:?}").into());
         };
-        if execution == Execution::CarriedOut {
+        if execution == Execution::Executed {
             // The server may be slower than the node's timeout.
             until("the request", || {
                 Ok(self.server.executions(operation)? > before)
@@ -137,7 +137,7 @@ impl<S: Store> Harness<S> {
         ensure(count == 0 || delivery == Delivery::Unknown, || {
             format!("{operation:?} was carried out, but its delivery is {delivery:?}")
         })?;
-        ensure(execution == Execution::CarriedOut || count == 0, || {
+        ensure(execution == Execution::Executed || count == 0, || {
             format!("{operation:?} was carried out although it could not reach the server")
         })?;
         self.unknown += u32::from(count == 1);

@@ -131,7 +131,7 @@ async fn wrong_password(
     node: &dyn LockNode,
 ) -> Result<(), Failed> {
     harness
-        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+        .expect_error(node, ACQUIRE, Execution::NotExecuted)
         .await?;
     let correction = format!("ALTER ROLE app PASSWORD '{PASSWORD}'");
     harness.server.process.sql(&correction)?;
@@ -144,7 +144,7 @@ async fn standby(harness: &mut Harness<Database>, node: &dyn LockNode) -> Result
     // The first request may fail only because the restart has closed the connection.
     for operation in [ACQUIRE, EXTEND, ACQUIRE] {
         harness
-            .expect_error(node, operation, Execution::NotCarriedOut)
+            .expect_error(node, operation, Execution::NotExecuted)
             .await?;
     }
     harness.server.process.promote()?;
@@ -174,7 +174,7 @@ async fn failover(harness: &mut Harness<Database>, node: &dyn LockNode) -> Resul
     let old = &harness.server.process;
     old.set("default_transaction_read_only", "on")?;
     harness
-        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+        .expect_error(node, ACQUIRE, Execution::NotExecuted)
         .await?;
     mem::swap(&mut harness.server, &mut other);
     harness.expect_recovery(node).await

@@ -91,7 +91,7 @@ impl Store for Redis {
 
 async fn wrong_password(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), Failed> {
     harness
-        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+        .expect_error(node, ACQUIRE, Execution::NotExecuted)
         .await?;
     harness.server.process.set_password(PASSWORD)?;
     harness.expect_recovery(node).await
@@ -102,7 +102,7 @@ async fn replica(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<()
     let master = Server::start()?;
     harness.server.process.replicate(&master)?;
     harness
-        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+        .expect_error(node, ACQUIRE, Execution::NotExecuted)
         .await?;
     harness.server.process.promote()?;
     harness.expect_recovery(node).await
@@ -114,7 +114,7 @@ async fn failover(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(
     harness.proxy.lead_to(&other);
     harness.server.process.make_read_only()?;
     harness
-        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+        .expect_error(node, ACQUIRE, Execution::NotExecuted)
         .await?;
     mem::swap(&mut harness.server.process, &mut other);
     harness.expect_recovery(node).await

@@ -88,7 +88,7 @@ async fn refused(harness: &mut Harness<impl Store>, node: &dyn LockNode) -> Resu
     harness.proxy.cut();
     for operation in [ACQUIRE, EXTEND, RELEASE] {
         harness
-            .expect_error(node, operation, Execution::NotCarriedOut)
+            .expect_error(node, operation, Execution::NotExecuted)
             .await?;
     }
     harness.proxy.heal()?;
@@ -105,7 +105,7 @@ async fn cut_in_reply(
             .proxy
             .when_request_has(TOKEN, Direction::Replies, Flow::CutAfter(1));
         harness
-            .expect_error(node, operation, Execution::CarriedOut)
+            .expect_error(node, operation, Execution::Executed)
             .await?;
         harness.expect_recovery(node).await?;
     }
@@ -131,7 +131,7 @@ async fn lost_replies(
             proxy.cut();
             proxy.heal().map_err(Failed::from)
         };
-        let error = harness.expect_error(node, operation, Execution::CarriedOut);
+        let error = harness.expect_error(node, operation, Execution::Executed);
         let (failed, reset) = future::join(error, reset).await;
         reset?;
         failed?;
@@ -151,7 +151,7 @@ async fn lost_requests(
             harness.proxy.cut();
         }
         harness
-            .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+            .expect_error(node, ACQUIRE, Execution::NotExecuted)
             .await?;
         harness.proxy.heal()?;
         harness.expect_recovery(node).await?;
@@ -183,7 +183,7 @@ async fn late_request(
         proxy.set(Direction::Requests, Flow::Pass);
         Ok::<_, Failed>(())
     };
-    let error = harness.expect_error(node, ACQUIRE, Execution::NotCarriedOut);
+    let error = harness.expect_error(node, ACQUIRE, Execution::NotExecuted);
     let (failed, stranded) = future::join(error, strand).await;
     stranded?;
     failed?;

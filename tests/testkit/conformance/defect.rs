@@ -77,7 +77,7 @@ pub(crate) enum Defect {
     ReleasesIgnoreTheTicket,
     QueuesAreShort,
     TheNextWaiterIsNotNotified,
-    QuietPeriodsNeverEnd,
+    ThrottleIntervalsNeverEnd,
     TicketsForSeveralAreIgnored,
     FencesDoNotGrow,
     FencesAreOnlyTheClock,
@@ -126,6 +126,6 @@ pub(crate) enum Defect {
     MultiReleaseNotifiesAll,
     IgnoresErrorsOfSomeResources,
     DroppedMultiAcquiresArriveLate,
-    CarriesOutUnsupportedRequests,
+    ExecutesUnsupportedRequests,
     NeverAnswers,
 }

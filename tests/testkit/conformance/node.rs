@@ -300,7 +300,7 @@ impl LockNode for Node {
         let info = NodeInfo::new()
             .with_server_id(server_id)
             .with(Capability::MultiLock);
-        if self.has(CarriesOutUnsupportedRequests) {
+        if self.has(ExecutesUnsupportedRequests) {
             return info;
         }
         info.with(Capability::Fencing)

@@ -72,7 +72,7 @@ impl Node {
                 let next = Some(Ticket::after(0, 7, Duration::ZERO));
                 stream.map(move |_| Notification::new(next)).boxed()
             }
-            Some(QuietPeriodsNeverEnd) if ticket_id.is_none() => stream
+            Some(ThrottleIntervalsNeverEnd) if ticket_id.is_none() => stream
                 .enumerate()
                 .filter(|(index, found)| std::future::ready(*index == 0 || found.next.is_none()))
                 .map(|(_, found)| found)

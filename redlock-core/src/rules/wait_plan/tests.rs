@@ -98,7 +98,7 @@ fn a_subscribed_waiter_sleeps_until_a_majority_could_be_free() {
 }
 
 #[test]
-fn an_attempt_during_a_quiet_period_is_followed_by_another() {
+fn an_attempt_during_a_throttle_interval_is_followed_by_another() {
     for (attempted_at, due) in [(1099, 1200), (1100, 4101)] {
         let context = WaitContext {
             now: at(1100),

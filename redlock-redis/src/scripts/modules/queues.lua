@@ -8,9 +8,9 @@ local queues = {}
 
 local RESERVED, TICKET_LENGTH = 'redlocks:reserved:', 32
 
--- The expiry of a queue also times its quiet period, which so needs no key of its own. A release that notifies all
--- waiters sets the longer of these two lifetimes. The quiet period lasts until only the shorter one is left.
-local LIFETIME, QUIET_LIFETIME = 14900, 15000
+-- The expiry of a queue also times its throttle interval, which so needs no key of its own. A release that notifies all
+-- waiters sets the longer of these two lifetimes. The throttle interval lasts until only the shorter one is left.
+local LIFETIME, THROTTLED_LIFETIME = 14900, 15000
 
 -- The first ticket of a queue for the index 0, and the last one for -1. The index is a text, because the server is slow
 -- to format a number.
@@ -93,8 +93,8 @@ function queues.leave_after_grant(lock, ticket)
   end
 end
 
--- Reserves a key that was just deleted for the first ticket, and notifies waiters. During the quiet period, that is
--- only the waiter with this ticket.
+-- Reserves a key that was just deleted for the first ticket, and notifies waiters. During the throttle interval, that
+-- is only the waiter with this ticket.
 function queues.pass_on(lock)
   local channel = string.gsub(lock.queue, '^redlocks:queue', 'redlocks:released')
   local first = ticket_at(lock.queue, '0')
@@ -104,7 +104,7 @@ function queues.pass_on(lock)
       if remaining_life(lock.queue) > LIFETIME then
         channel = channel .. '#redlocks:' .. string.match(first, ':(%d+)')
       else
-        redis.pcall('PEXPIRE', lock.queue, QUIET_LIFETIME)
+        redis.pcall('PEXPIRE', lock.queue, THROTTLED_LIFETIME)
       end
       return redis.pcall('PUBLISH', channel, first)
     end

@@ -71,7 +71,7 @@ fn requests_and_replies_have_a_latency() {
 }
 
 #[test]
-fn a_lost_request_is_not_carried_out_and_a_lost_reply_leaves_a_key() {
+fn a_lost_request_is_not_executed_and_a_lost_reply_leaves_a_key() {
     for (silence, name) in [(0.0, "closed"), (1.0, "silent")] {
         let lose_request = Network {
             lose_request: 1.0,
@@ -156,7 +156,7 @@ fn messages_keep_their_order_on_one_connection_only() {
 }
 
 #[test]
-fn a_duplicate_is_carried_out_again() {
+fn a_duplicate_is_executed_again() {
     let fixture = fixture(Network {
         duplicate: 1.0,
         ..Network::default()

@@ -92,7 +92,7 @@ impl Turns {
             ..
         } = *queued;
         // The process may have joined during a split vote, or while a release and a claim were
-        // under way. Each can call it twice, and it checks once more after the quiet period.
+        // under way. Each can call it twice, and it checks once more after the throttle interval.
         let allowed = 3 + u64::from(hand_overs) + now.since(since).as_secs() / 5;
         if u64::from(attempts) > allowed && !self.was_disturbed {
             self.recorder.fail(

@@ -79,7 +79,7 @@ pub(super) const EXPECTED: Expected = &[
         "a_release_reserves_the_lock_for_the_smallest_ticket",
     ),
     (
-        QuietPeriodsNeverEnd,
+        ThrottleIntervalsNeverEnd,
         "all_waiters_are_notified_after_a_quiet_period",
     ),
     (QueuesAreShort, "a_full_queue_keeps_the_smallest_tickets"),

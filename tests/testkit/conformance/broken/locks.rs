@@ -128,7 +128,7 @@ pub(super) const EXPECTED: Expected = &[
         "nodes_of_different_stores_have_different_ids",
     ),
     (
-        CarriesOutUnsupportedRequests,
+        ExecutesUnsupportedRequests,
         "unsupported_requests_are_rejected",
     ),
 ];
