@@ -91,7 +91,7 @@ impl LockNode for SqliteNode {
     }
 }
 
-/// Carries out a request. Returns `None` if it is not supported.
+/// Executes a request. Returns `None` if it is not supported.
 fn vote(db: &Connection, request: &Request) -> Result<Option<Vote>, BoxError> {
     let name = request.resource().as_str();
     let is_held = match read(db, request.resource())? {

@@ -114,7 +114,7 @@ impl Drop for Worker {
     }
 }
 
-/// Carries out the requests on the standard input until it ends. So the worker ends with its
+/// Executes the requests on the standard input until it ends. So the worker ends with its
 /// parent, even if that is killed.
 pub(crate) fn serve(
     kind: ClientKind,

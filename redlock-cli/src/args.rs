@@ -79,7 +79,7 @@ impl Common {
     }
 }
 
-/// The command to carry out.
+/// The command to execute.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Lock(Lock),

@@ -104,7 +104,7 @@ impl Batcher {
         self.submit(Job::Connect).await
     }
 
-    /// Carries out a request, and reads its answer.
+    /// Executes a request, and reads its answer.
     ///
     /// # Cancel safety
     ///

@@ -121,7 +121,7 @@ impl Session {
         }
     }
 
-    /// Carries out requests in one statement, and returns an answer for each.
+    /// Executes requests in one statement, and returns an answer for each.
     pub(crate) async fn run(&mut self, mut batch: Vec<Value>) -> Result<Vec<Answer>, ClientError> {
         if !self.facts.has_table {
             return Ok(vec![Answer::default(); batch.len()]);

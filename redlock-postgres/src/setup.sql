@@ -513,7 +513,7 @@ BEGIN
     RETURN jsonb_build_object('more', examined = 128);
 END $$;
 
--- Carries out a batch of requests, and returns an answer for each. Both are JSON arrays.
+-- Executes a batch of requests, and returns an answer for each. Both are JSON arrays.
 --
 -- A plan that was cached while the table was small must not scan it later.
 CREATE OR REPLACE FUNCTION {routine}_apply(batch text) RETURNS text LANGUAGE plpgsql

@@ -53,7 +53,7 @@ impl Table {
         self.fill_in(include_str!("handshake.sql"))
     }
 
-    /// Carries out a batch of requests.
+    /// Executes a batch of requests.
     pub(crate) fn call_sql(&self) -> String {
         format!("CALL {self}_v{ROUTINES_VERSION}_run($1, NULL)")
     }

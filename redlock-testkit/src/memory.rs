@@ -186,7 +186,7 @@ impl MemoryNode {
 
     /// Sends a request to the server.
     ///
-    /// A server that hangs carries it out when it resumes, even if this future has been dropped.
+    /// A server that hangs executes it when it resumes, even if this future has been dropped.
     async fn send<T: Send + 'static>(
         &self,
         request: impl FnOnce(&mut State, ServerTime) -> Result<T, NodeError> + Send + 'static,

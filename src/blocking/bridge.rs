@@ -130,7 +130,7 @@ mod tests {
     }
 
     /// Simulates a fork, which would need unsafe code, by changing the process id. Unlike after a
-    /// real fork, the thread still runs, and would carry out a release that must not happen.
+    /// real fork, the thread still runs, and would execute a release that must not happen.
     fn fork(bridge: &Bridge) {
         bridge.process.fetch_add(1, Ordering::Relaxed);
     }

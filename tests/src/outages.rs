@@ -12,7 +12,7 @@
 //!
 //! Each test checks that
 //!
-//! * no request is carried out twice, and none is carried out if the node reported that it was not;
+//! * no request is executed twice, and none is executed if the node reported that it was not;
 //! * the node [votes again](OutageReport::returned) after the outage;
 //! * no key, no connection and no task is left at the end.
 
@@ -41,7 +41,7 @@ pub enum Outage {
     Refused,
     /// The connection is closed in the middle of a reply.
     CutInReply,
-    /// Requests are carried out, but their replies are lost. Then the connection is closed.
+    /// Requests are executed, but their replies are lost. Then the connection is closed.
     LostReplies,
     /// Requests are lost, even on new connections.
     LostRequests,
@@ -110,7 +110,7 @@ pub struct OutageReport {
     pub returned: Duration,
     /// The number of open connections after recovery.
     pub connections: usize,
-    /// The number of requests that were carried out without an answer.
+    /// The number of requests that were executed without an answer.
     pub unknown: u32,
 }
 
@@ -125,7 +125,7 @@ impl fmt::Display for OutageReport {
         write!(
             f,
             "{outage:?}: votes again after {} ms; {connections} connections; {unknown} requests \
-             carried out without an answer",
+             executed without an answer",
             returned.as_millis()
         )
     }

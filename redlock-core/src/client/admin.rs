@@ -226,7 +226,7 @@ async fn remove_everywhere(
 
 /// Deletes the locks with these tokens until no node has one of them.
 ///
-/// Nodes carry out a reset one after the other. If the holder renews the lock in between, it still
+/// Nodes execute a reset one after the other. If the holder renews the lock in between, it still
 /// has a majority, and sets the key again on the other nodes. So the tokens are deleted again until
 /// one round finds none. Locks with other tokens are left alone.
 ///

@@ -15,7 +15,7 @@ pub struct NodeError {
 impl NodeError {
     /// An error of the node with this label.
     ///
-    /// Its delivery is [`Delivery::Unknown`]: the node may have carried out the request, so the
+    /// Its delivery is [`Delivery::Unknown`]: the node may have executed the request, so the
     /// lock is released there. Use [`with_delivery`](Self::with_delivery) if more is known.
     #[must_use]
     pub fn new(label: impl Into<Arc<str>>, kind: FailureKind) -> Self {
@@ -52,7 +52,7 @@ impl NodeError {
         }
     }
 
-    /// Sets whether the node may have carried out the request.
+    /// Sets whether the node may have executed the request.
     #[must_use]
     pub const fn with_delivery(mut self, delivery: Delivery) -> Self {
         self.failure.delivery = delivery;
@@ -76,7 +76,7 @@ impl NodeError {
         self.failure.kind
     }
 
-    /// Whether the node may have carried out the request.
+    /// Whether the node may have executed the request.
     pub const fn delivery(&self) -> Delivery {
         self.failure.delivery
     }
@@ -94,7 +94,7 @@ impl NodeError {
         }
     }
 
-    /// The kind of failure, and whether the node may have carried out the request.
+    /// The kind of failure, and whether the node may have executed the request.
     pub const fn failure(&self) -> Failure {
         self.failure
     }

@@ -171,7 +171,7 @@ pub enum Operation {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Reply {
-    /// Whether the node carried out the request.
+    /// Whether the node executed the request.
     pub vote: Vote,
     /// If an acquire was refused, the highest [number](Ticket::number) of a waiting ticket.
     pub last_ticket: Option<u64>,

@@ -81,7 +81,7 @@ use crate::types::{KeyState, Notification, Resource, ResourceSet, Ticket, Token}
 /// Mutual exclusion depends on these rules. The conformance suite of `redlock-testkit` tests all of
 /// them, except the one about repeated resets.
 ///
-/// * Each request is carried out **atomically**.
+/// * Each request is executed **atomically**.
 /// * Repeating a request, as some client libraries do, is safe. Avoid it if you can: a repeated
 ///   acquire may leave a key behind for one TTL. A repeated [`reset`](Self::reset) must not delete
 ///   the next holder's lock.
@@ -93,7 +93,7 @@ use crate::types::{KeyState, Notification, Resource, ResourceSet, Ticket, Token}
 /// * A key belongs to its **token**, not to a connection or session. Any node of the store can
 ///   extend or release it with that token.
 /// * **Dropping the future** of a call leaves the connection usable and the outcome unknown. The
-///   store may still carry out a dropped acquire, but not after the release that follows it.
+///   store may still execute a dropped acquire, but not after the release that follows it.
 /// * Tokens are arbitrary bytes and names are arbitrary text. Neither is ever inserted into a
 ///   script.
 ///
@@ -138,15 +138,15 @@ pub trait LockNode: Any + fmt::Debug + Send + Sync {
     /// The name of this node in errors and logs. It never changes, and contains no password.
     fn label(&self) -> &str;
 
-    /// Carries out one request.
+    /// Executes one request.
     ///
     /// # Errors
     ///
-    /// [`NodeError`] if the node did not answer, or could not carry out the request.
+    /// [`NodeError`] if the node did not answer, or could not execute the request.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the node may have carried out the request, or may still do so.
+    /// If the future is dropped, the node may have executed the request, or may still do so.
     async fn call(&self, request: &Request) -> Result<Reply, NodeError>;
 
     /// Returns the holder of the resource on this node. Changes nothing.

@@ -117,7 +117,7 @@ impl Report {
         NodeAnswer { label, answer }
     }
 
-    /// How many nodes have carried out the request.
+    /// How many nodes have executed the request.
     pub fn granted(&self) -> usize {
         self.responses.granted().len()
     }

@@ -9,7 +9,7 @@ pub(crate) const MS: Duration = Duration::from_millis(1);
 pub(crate) const GRANTED: NodeResponse = NodeResponse::Vote(Vote::granted());
 pub(crate) const HELD_BY_ANOTHER: NodeResponse = NodeResponse::Vote(Vote::held_by_another(None));
 pub(crate) const NOT_HELD: NodeResponse = NodeResponse::Vote(Vote::not_held());
-/// The request failed, and the node may have carried it out.
+/// The request failed, and the node may have executed it.
 pub(crate) const FAILED: NodeResponse = failed(Delivery::Unknown);
 /// The request failed before it reached the node.
 pub(crate) const NOT_SENT: NodeResponse = failed(Delivery::NotSent);

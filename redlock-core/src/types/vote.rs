@@ -97,7 +97,7 @@ pub enum Refusal {
 pub struct Failure {
     /// What went wrong.
     pub kind: FailureKind,
-    /// Whether the node may have carried out the request.
+    /// Whether the node may have executed the request.
     pub delivery: Delivery,
 }
 
@@ -177,15 +177,15 @@ impl FailureKind {
     }
 }
 
-/// Whether a node may have carried out a request that failed.
+/// Whether a node may have executed a request that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Delivery {
     /// The request was never sent.
     NotSent,
-    /// The node may have carried out the request, or may still do so.
+    /// The node may have executed the request, or may still do so.
     Unknown,
-    /// The node answered that it did not carry out the request.
+    /// The node answered that it did not execute the request.
     Refused,
 }
 
@@ -204,7 +204,7 @@ pub enum NodeResponse {
 }
 
 impl NodeResponse {
-    /// The node did not answer in time. It may still carry out the request.
+    /// The node did not answer in time. It may still execute the request.
     pub const TIMED_OUT: Self =
         Self::Failed(Failure::new(FailureKind::TimedOut, Delivery::Unknown));
 
@@ -221,7 +221,7 @@ impl NodeResponse {
     /// Whether the node may store the key after this response to a request to acquire it.
     ///
     /// The clean-up after an attempt skips only nodes that certainly have no key: they refused, did
-    /// not receive the request, or answered that they did not carry it out.
+    /// not receive the request, or answered that they did not execute it.
     pub const fn may_have_key(self) -> bool {
         match self {
             Self::Pending | Self::Vote(Vote::Granted { .. }) => true,

@@ -92,7 +92,7 @@ impl ServerError {
 }
 
 impl ClientError {
-    /// An error after which the server may have carried out the command.
+    /// An error after which the server may have executed the command.
     pub fn new(kind: FailureKind, source: impl Into<Cause>) -> Self {
         Self::failed(kind, Delivery::Unknown, source.into())
     }
@@ -368,7 +368,7 @@ fn find_word(text: &str, word: &[u8]) -> Option<usize> {
 /// Classifies an error reply: the kind of failure, and whether the command may have taken effect.
 ///
 /// Some errors are returned before the command has any effect. After any other error, the command
-/// may have been carried out: for example, a proxy may forward the command and then lose its
+/// may have been executed: for example, a proxy may forward the command and then lose its
 /// connection to the server.
 fn classify(code: &str, details: &str) -> (FailureKind, Delivery) {
     let is_about_url = code == "ERR" && URL_ERRORS.iter().any(|text| details.starts_with(text));

@@ -251,7 +251,7 @@ pub(super) async fn a_dropped_acquire_does_not_overtake_its_release(
             }
         }
     }
-    // A dropped acquire may still be on its way. After this pause, it has been carried out.
+    // A dropped acquire may still be on its way. After this pause, it has been executed.
     context.sleep(Duration::from_millis(100)).await;
     for name in &names {
         let free = context.expect_free(name).await;

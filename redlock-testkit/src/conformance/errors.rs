@@ -1,4 +1,4 @@
-//! What a node does if it cannot carry out a request.
+//! What a node does if it cannot execute a request.
 
 use std::{sync::Arc, time::Duration};
 

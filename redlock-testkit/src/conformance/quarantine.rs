@@ -42,7 +42,7 @@ pub(super) async fn nothing_is_granted_in_quarantine(context: &Context<'_>) -> R
         plausible,
         "{remaining:?} remained of a quarantine of {whole:?}."
     );
-    // A node in quarantine still carries out releases.
+    // A node in quarantine still executes releases.
     let vote = node.release(&name, &mine).await?;
     ensure!(
         vote == Vote::not_held(),

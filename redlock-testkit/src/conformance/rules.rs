@@ -126,7 +126,7 @@ macro_rules! conformance_rules {
             a_ttl_is_never_rounded_down in locks []:
                 "No request rounds a TTL down, not even in a store that counts in seconds.";
             a_small_extension_is_not_skipped in locks []:
-                "An extension that adds less than a second is carried out too.";
+                "An extension that adds less than a second is executed too.";
             a_lock_expires_after_its_ttl in locks []:
                 "A lock that is not extended expires.";
             the_longest_ttl_is_supported in locks []:
@@ -170,7 +170,7 @@ macro_rules! conformance_rules {
             a_call_may_be_dropped_at_any_poll in concurrency []:
                 "The node works after the future of a call was dropped, at any poll.";
             a_dropped_acquire_does_not_overtake_its_release in concurrency []:
-                "A release is carried out after an earlier acquire whose future was dropped.";
+                "A release is executed after an earlier acquire whose future was dropped.";
             tokens_can_be_any_bytes in identity []:
                 "Tokens are arbitrary bytes, and are returned unchanged.";
             names_can_be_any_text in identity []:
@@ -330,7 +330,7 @@ macro_rules! conformance_rules {
             other_data_among_several_resources_is_an_error in multi_lock [multi_lock other_data]:
                 "If one key was not set by a lock, requests for several resources fail, and do not change it.";
             a_dropped_acquire_of_several_does_not_overtake_its_release in multi_lock [multi_lock]:
-                "A release of several resources is carried out after an earlier acquire whose future was dropped.";
+                "A release of several resources is executed after an earlier acquire whose future was dropped.";
             several_resources_on_an_unreachable_store_are_an_error in multi_lock [multi_lock outages]:
                 "If the store is unreachable, requests for several resources fail.";
         }

@@ -57,16 +57,16 @@ pub enum Fault {
     DelayRequest(Duration),
     /// The reply comes back this much later.
     DelayReply(Duration),
-    /// The request is lost and the connection closes. The node does not carry it out, but the
+    /// The request is lost and the connection closes. The node does not execute it, but the
     /// caller cannot know that.
     LoseRequest,
-    /// The node carries out the request, and the connection closes before the reply arrives.
+    /// The node executes the request, and the connection closes before the reply arrives.
     LoseReply,
-    /// The node carries out the request twice. The caller gets the first reply.
+    /// The node executes the request twice. The caller gets the first reply.
     Duplicate,
     /// The request is lost, and the call never returns.
     Hang,
-    /// The node carries out the request, and the call never returns.
+    /// The node executes the request, and the call never returns.
     HangAfter,
     /// The request is refused without calling the node. An acquire is refused as if another token
     /// held the lock. Extending, releasing or raising a fence is refused as if the lock were free.

@@ -195,7 +195,7 @@ fn listings_and_resets_meet_faults() {
     node.script(RequestKind::Reset, [Fault::LoseReply]);
     let reset = || sim.block_on(node.reset(resource));
     assert_eq!(reset().unwrap_err().kind(), FailureKind::Closed);
-    assert_eq!(reset().unwrap(), None, "the first reset was carried out");
+    assert_eq!(reset().unwrap(), None, "the first reset was executed");
 }
 
 #[test]

@@ -19,7 +19,7 @@ pub struct Key {
     pub remaining: Duration,
 }
 
-/// How many calls of each kind a node has carried out, whatever it answered.
+/// How many calls of each kind a node has executed, whatever it answered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CallCounts {
@@ -106,7 +106,7 @@ impl MemoryNode {
 
     /// Makes the server stop answering, as after `SIGSTOP`, but its machine still accepts requests.
     ///
-    /// They wait until the server [resumes](Self::resume), and are then carried out in order, even
+    /// They wait until the server [resumes](Self::resume), and are then executed in order, even
     /// if their callers have given up. Keys still expire.
     pub fn hang(&self) {
         let mut state = self.state();
@@ -115,7 +115,7 @@ impl MemoryNode {
         }
     }
 
-    /// Resumes a hung server, which first carries out the queued requests.
+    /// Resumes a hung server, which first executes the queued requests.
     pub fn resume(&self) {
         let delayed = self.state().resume();
         for request in delayed {
@@ -283,7 +283,7 @@ impl MemoryNode {
     }
 
     /// Holds notifications back until [`deliver_notifications`](Self::deliver_notifications).
-    /// Releases are carried out and answered.
+    /// Releases are executed and answered.
     pub fn hold_notifications(&self) {
         self.state().subscribers.hold_back();
     }

@@ -1,4 +1,4 @@
-//! Carries out the requests of a node in memory, and tracks its health: [`State`].
+//! Executes the requests of a node in memory, and tracks its health: [`State`].
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -45,7 +45,7 @@ pub(super) enum Health {
     Down,
 }
 
-/// Carries out a request, and answers it.
+/// Executes a request, and answers it.
 pub(super) type DelayedRequest = Box<dyn FnOnce(&MemoryNode) + Send>;
 
 impl State {
@@ -78,7 +78,7 @@ impl State {
         self.delayed.push(request);
     }
 
-    /// Returns the requests that waited, which must be carried out in this order.
+    /// Returns the requests that waited, which must be executed in this order.
     pub(super) fn resume(&mut self) -> Vec<DelayedRequest> {
         if self.health == Health::Hung {
             self.health = Health::Up;

@@ -100,7 +100,7 @@ fn a_hung_node_executes_requests_later_although_their_callers_have_gone() {
     assert_eq!(keys[0].token, token);
     assert!(
         keys[0].remaining >= 100 * MS,
-        "the TTL starts when the request is carried out"
+        "the TTL starts when the request is executed"
     );
 }
 

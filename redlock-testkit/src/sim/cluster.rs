@@ -69,7 +69,7 @@ impl SimCluster {
         *lock(&self.network) = network;
     }
 
-    /// Limits the rate of the nodes: from now on, each carries out one request at a time, and needs
+    /// Limits the rate of the nodes: from now on, each executes one request at a time, and needs
     /// this long for it. By default, requests take no time.
     pub fn service_time(&self, time: Duration) {
         for service in &*self.services {

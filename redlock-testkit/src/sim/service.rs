@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redlock_core::Moment;
 
-/// Carries out the requests of all clients of a node, one after the other.
+/// Executes the requests of all clients of a node, one after the other.
 #[derive(Debug, Default)]
 pub(super) struct Service {
     /// How long each request takes.
@@ -13,7 +13,7 @@ pub(super) struct Service {
 }
 
 impl Service {
-    /// Accepts a request that arrives now, and returns when it is carried out.
+    /// Accepts a request that arrives now, and returns when it is executed.
     pub(super) fn accept(&mut self, now: Moment) -> Moment {
         self.busy_until = self.busy_until.max(now).after(self.time);
         self.busy_until

@@ -93,7 +93,7 @@ impl Transport {
             let arrival = self.arrival(connection + another, MessageKind::Request);
             let node = self.node.clone();
             let arguments = arguments.clone();
-            // The node carries out the duplicate even if it hangs at first. The reply is not
+            // The node executes the duplicate even if it hangs at first. The reply is not
             // needed.
             self.execute(arrival, move || drop(call(node, arguments).now_or_never()));
         }

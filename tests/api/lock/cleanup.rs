@@ -99,7 +99,7 @@ async fn a_node_that_hung_is_released_when_it_continues() {
     nodes.assert_clean(&redlock).await;
 }
 
-/// The TTL of the key starts when the node carries out the request.
+/// The TTL of the key starts when the node executes the request.
 #[tokio::test(start_paused = true)]
 async fn the_release_after_a_late_grant_is_repeated_until_the_key_would_expire() {
     let nodes = Nodes::new(3);

@@ -114,7 +114,7 @@ async fn after_a_hang_requests_are_executed_once_and_in_order(adapter: Adapter) 
         late.to_string().ends_with("timed out after 100 ms"),
         "{late}"
     );
-    // The release times out too, but is carried out after the acquire.
+    // The release times out too, but is executed after the acquire.
     let late = node.release(&name, &mine).await.unwrap_err();
     assert_eq!(late.kind(), FailureKind::TimedOut);
     server.cont();
@@ -122,7 +122,7 @@ async fn after_a_hang_requests_are_executed_once_and_in_order(adapter: Adapter) 
     until(RETURN, || votes(&node)).await;
     assert!(
         !exists(&server, "r"),
-        "the release was carried out before its acquire"
+        "the release was executed before its acquire"
     );
     assert_eq!(server.calls("evalsha").unwrap(), scripts + 1);
     // One `SET` for each key, and one for the released lock.

@@ -19,7 +19,7 @@ enum Defect {
     ReportsNotSent,
     /// Reports a failed acquire as granted.
     InventsVotes,
-    /// Reports a release without carrying it out.
+    /// Reports a release without executing it.
     KeepsKeys,
     /// Leaks a task with each request.
     LeavesTasks,

@@ -49,7 +49,7 @@ impl Libraries {
 
     /// A builder for a redlock on the servers at these URLs.
     ///
-    /// The TTL is longer than any hang in these tests. Otherwise, a server could carry out requests
+    /// The TTL is longer than any hang in these tests. Otherwise, a server could execute requests
     /// after the client has given up on them, and keep their keys.
     pub(super) fn builder(self, urls: impl IntoIterator<Item = String>) -> RedlockBuilder {
         Redlock::builder()

@@ -66,7 +66,7 @@ async fn drop_requests_at_any_poll(node: &dyn LockNode, check: impl Fn()) {
             poll_and_drop(node.inspect(&name), polls).await,
             poll_and_drop(node.release(&name, &mine), polls).await,
         ] == [true; 5];
-        // Earlier requests are carried out before these.
+        // Earlier requests are executed before these.
         node.release(&name, &mine).await.unwrap();
         node.release(&name, &theirs).await.unwrap();
         assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);

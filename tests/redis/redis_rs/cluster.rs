@@ -152,7 +152,7 @@ async fn a_master_that_hangs_affects_only_its_own_resources() {
     until(PATIENCE, async || node.inspect(&name).await.is_ok()).await;
     assert!(
         !exists(&cluster[0], &lost),
-        "the release was carried out before its acquire"
+        "the release was executed before its acquire"
     );
     assert_eq!(
         cluster[0].calls("set").unwrap(),

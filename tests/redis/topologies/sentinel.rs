@@ -127,7 +127,7 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept(adapter: Adapt
     until(PATIENCE, || votes(&node)).await;
     assert!(
         !exists(master, "r"),
-        "the release was carried out before its acquire"
+        "the release was executed before its acquire"
     );
     assert!(connections().contains(&own), "the node has reconnected");
 }

@@ -16,7 +16,7 @@ use super::{Kind, Recorder, Violation};
 
 /// A workload, the faults under which it runs, and the rules that it must keep.
 pub(crate) struct Scenario<W: Fn(&Recorder, F), F> {
-    /// Carries out one run, and reports to the recorder.
+    /// Executes one run, and reports to the recorder.
     pub(crate) workload: W,
     /// Passed to the workload. Usually a function that draws or schedules the faults.
     pub(crate) faults: F,

@@ -20,7 +20,7 @@ use crate::harness::{Fleet, Intercepted, Interceptor, Kind, Log, MS, Recorder, S
 /// The columns of the table, except for overload.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Event {
-    /// All nodes stall for 0.1 to 1.5 s, and then carry out what they have received.
+    /// All nodes stall for 0.1 to 1.5 s, and then execute what they have received.
     ShortStall,
     /// The same for 2 to 4 s.
     LongStall,

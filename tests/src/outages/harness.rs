@@ -20,7 +20,7 @@ pub(super) trait Store: Sized {
 
     fn cont(&mut self);
 
-    /// How many such requests the server has carried out.
+    /// How many such requests the server has executed.
     fn executions(&self, operation: Operation) -> Result<u64, Failed>;
 
     /// The names of the locks that are held.
@@ -48,7 +48,7 @@ pub(super) struct Harness<S> {
     probes: u64,
 }
 
-/// Whether the server carries out a request although its call fails.
+/// Whether the server executes a request although its call fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Execution {
     Executed,
@@ -109,8 +109,8 @@ impl<S: Store> Harness<S> {
         Ok(())
     }
 
-    /// Sends a request during the outage. The call must return an error, and the server must carry
-    /// out the request at most once.
+    /// Sends a request during the outage. The call must return an error, and the server must
+    /// execute the request at most once.
     pub(super) async fn expect_error(
         &mut self,
         node: &dyn LockNode,
@@ -131,14 +131,14 @@ impl<S: Store> Harness<S> {
         }
         let count = self.server.executions(operation)? - before;
         ensure(count <= 1, || {
-            format!("{operation:?} was carried out {count} times")
+            format!("{operation:?} was executed {count} times")
         })?;
         let delivery = error.delivery();
         ensure(count == 0 || delivery == Delivery::Unknown, || {
-            format!("{operation:?} was carried out, but its delivery is {delivery:?}")
+            format!("{operation:?} was executed, but its delivery is {delivery:?}")
         })?;
         ensure(execution == Execution::Executed || count == 0, || {
-            format!("{operation:?} was carried out although it could not reach the server")
+            format!("{operation:?} was executed although it could not reach the server")
         })?;
         self.unknown += u32::from(count == 1);
         Ok(())

@@ -78,7 +78,7 @@ async fn hung(harness: &mut Harness<impl Store>, node: &dyn LockNode) -> Result<
     // One acquire was sent during the outage. The others are the probes after it.
     let sent = 1 + harness.probes();
     ensure(count <= sent, || {
-        format!("{sent} acquires were sent, and {count} carried out")
+        format!("{sent} acquires were sent, and {count} executed")
     })
 }
 

@@ -98,7 +98,7 @@ impl Server {
             .collect())
     }
 
-    /// How often the server has carried out a command since its start, including calls in scripts.
+    /// How often the server has executed a command since its start, including calls in scripts.
     ///
     /// Rejected commands do not count, for example writes to a replica.
     pub fn calls(&self, command: &str) -> Result<u64, ServerError> {

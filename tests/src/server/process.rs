@@ -69,7 +69,7 @@ impl Server {
         self.signal(Signal::STOP);
     }
 
-    /// Continues a suspended process (SIGCONT). It carries out the requests that have arrived
+    /// Continues a suspended process (SIGCONT). It executes the requests that have arrived
     /// meanwhile.
     pub fn cont(&self) {
         self.signal(Signal::CONT);

@@ -30,7 +30,7 @@ use super::{
 ///
 /// let server = Server::start()?;
 /// let proxy = Proxy::start(&server)?;
-/// // The next `SET` of a client at `proxy.url()` is carried out, but its reply is lost.
+/// // The next `SET` of a client at `proxy.url()` is executed, but its reply is lost.
 /// proxy.when_request_has("SET", Direction::Replies, Flow::CutAfter(1));
 /// # Ok::<(), redlocks_tests::server::ServerError>(())
 /// ```

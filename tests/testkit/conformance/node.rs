@@ -566,7 +566,7 @@ impl Drop for DropDetector<'_> {
     }
 }
 
-/// Carries out an acquire some time after it was dropped, unless it is cancelled.
+/// Executes an acquire some time after it was dropped, unless it is cancelled.
 pub(crate) struct DelayedAcquire(Option<(MemoryNode, Resource, Token, Ttl)>);
 
 impl DelayedAcquire {

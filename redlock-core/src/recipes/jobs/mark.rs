@@ -292,7 +292,7 @@ impl<'a> MarkWatch<'a> {
 /// Sends a mark to each node once. Succeeds when a majority has a mark, set by any client.
 ///
 /// A mark is a record, not a lock, so nothing deletes it after a failure. A request that has timed
-/// out may still be carried out, and the next try counts on its key.
+/// out may still be executed, and the next try counts on its key.
 async fn store_mark(nodes: &Arc<Nodes>, mark: &LockId, ttl: Ttl) -> Result<(), Error> {
     nodes.background.start()?;
     nodes.connect().await;

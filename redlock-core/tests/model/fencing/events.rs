@@ -203,7 +203,7 @@ impl World {
         self.reply(state, Reply { request, answer });
     }
 
-    /// Completes a request that a node has carried out.
+    /// Completes a request that a node has executed.
     fn reply(&self, state: &mut State, reply: Reply) {
         if self.requests == Requests::Once {
             state.requests.retain(|other| *other != reply.request);

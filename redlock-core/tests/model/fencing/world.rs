@@ -38,7 +38,7 @@ pub(crate) enum Defect {
     ClaimKeepsFenceCounter,
 }
 
-/// How often a node carries out a request.
+/// How often a node executes a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requests {
     /// At most once.

@@ -86,7 +86,7 @@ impl HoldingTest {
             .sum()
     }
 
-    /// The number of extensions that all nodes have carried out.
+    /// The number of extensions that all nodes have executed.
     fn extends(&self) -> u64 {
         self.cluster
             .nodes()

@@ -29,7 +29,7 @@ struct State {
     cuts: SubscriptionCuts,
     /// The end of the last freeze of each client.
     frozen_until: BTreeMap<usize, Moment>,
-    /// How many acquires and extensions the nodes had carried out when their keys were last read.
+    /// How many acquires and extensions the nodes had executed when their keys were last read.
     calls: u64,
 }
 
