@@ -124,11 +124,8 @@ impl Worker {
             Err(error) => {
                 let reject = async {
                     while let Some(request) = requests.recv().await {
-                        drop(
-                            request
-                                .caller
-                                .send(Err(error.not_sent(&self.batcher.label))),
-                        );
+                        let error = error.not_sent(&self.batcher.label);
+                        drop(request.caller.send(Err(error)));
                     }
                 };
                 // Each attempt to connect costs the server a process, so the next one must wait.
@@ -221,11 +218,8 @@ impl Worker {
                     kind,
                     "the connection for notifications leads to another database",
                 );
-                drop(
-                    request
-                        .caller
-                        .send(Err(error.not_sent(&self.batcher.label))),
-                );
+                let error = error.not_sent(&self.batcher.label);
+                drop(request.caller.send(Err(error)));
                 return;
             }
             let new = || (request.resource, broadcast::Sender::new(BUFFER));

@@ -420,7 +420,7 @@ BEGIN
     RETURN jsonb_build_object('holder', holder);
 END $$;
 
--- Makes releases of a lock send notifications for at least 40 seconds.
+-- Sets the subscriber flag: releases of the lock send notifications for at least 40 seconds.
 CREATE OR REPLACE FUNCTION {routine}_watch(resource bytea)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE

@@ -39,9 +39,8 @@ impl<C: Connection> Exchange<'_, C> {
     pub(crate) async fn queue_length(&self, resource: &Resource) -> Result<usize, NodeError> {
         // The key only leads the script to the right server of a cluster.
         let command = Command::script(Script::QueueLengths, [resource.as_str()]);
-        let lengths = self
-            .queue_lengths(command.arg(keys::queue(resource)))
-            .await?;
+        let queue = keys::queue(resource);
+        let lengths = self.queue_lengths(command.arg(queue)).await?;
         lengths
             .first()
             .copied()
