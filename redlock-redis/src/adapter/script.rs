@@ -21,6 +21,7 @@ pub(crate) enum Script {
     PythonRelease,
     QueueLengths,
     RaiseFence,
+    Read,
     Release,
 }
 
@@ -52,6 +53,7 @@ impl Script {
             Self::PythonRelease => code!("../scripts/python_release.lua"),
             Self::QueueLengths => code!("../scripts/queue_lengths.lua"),
             Self::RaiseFence => code!("../scripts/raise_fence.lua"),
+            Self::Read => code!("../scripts/read.lua"),
             Self::Release => code!("../scripts/release.lua"),
         }
     }

@@ -53,16 +53,16 @@ impl Redlock {
     pub fn get_or_compute<'a>(
         &self,
         cache: &'a dyn Cache,
-        key: impl Into<Arc<str>>,
+        key: impl AsRef<str>,
         fresh_for: Duration,
     ) -> GetOrCompute<'a> {
-        let key = key.into();
-        let name = Resource::try_new(Arc::clone(&key)).and_then(Resource::unless_reserved);
+        let key = key.as_ref();
+        let name = Resource::try_new(key).and_then(Resource::unless_reserved);
         let resources = name.map(|name| Part::Compute.of(self.key_prefix(), &name).into());
         GetOrCompute {
             lock: Lock::new(&self.client, resources).timeout(Duration::from_secs(10)),
             cache,
-            key: [self.key_prefix(), &key].concat(),
+            key: [self.key_prefix(), key].concat(),
             fresh_for,
             cache_timeout: Duration::from_secs(2),
         }
