@@ -18,13 +18,16 @@ pub(crate) struct PrefixedNode {
     pub(crate) node: Arc<dyn LockNode>,
 }
 
-/// Rejects a prefix that would disable hash tags.
+/// Rejects a prefix that would disable hash tags, or make all names reserved.
 pub(crate) fn check_prefix(prefix: &str) -> Result<(), ConfigError> {
     // If the prefix opened a tag without closing it, the tags of the resources would have no effect.
     if prefix.contains('{') && hash_tag(prefix).is_none() {
         return Err(ConfigError::new(format!(
             "the key prefix {prefix:?} has an opening brace, but no hash tag like {{app}}"
         )));
+    }
+    if let Ok(start) = Resource::try_new(prefix) {
+        start.unless_reserved()?;
     }
     Ok(())
 }

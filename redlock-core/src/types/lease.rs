@@ -298,9 +298,9 @@ mod tests {
         #[test]
         fn a_fence_is_serialized_as_a_number_within_its_limit() {
             assert_eq!(serde_json::to_string(&Fence::new(7)).unwrap(), "7");
-            for (json, fence) in [("7", Fence::new(7)), ("9007199254740992", Fence::MAX)] {
-                assert_eq!(serde_json::from_str::<Fence>(json).unwrap(), fence);
-            }
+            let read = |json| serde_json::from_str::<Fence>(json).ok();
+            assert_eq!(read("9007199254740991"), Some(Fence::MAX));
+            assert_eq!(read("9007199254740992"), None);
         }
 
         #[test]

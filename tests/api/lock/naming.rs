@@ -168,4 +168,6 @@ async fn a_key_prefix_is_visible_only_on_nodes() {
     let error = nodes.builder().key_prefix("app{").build().unwrap_err();
     let message = "the key prefix \"app{\" has an opening brace, but no hash tag like {app}";
     assert_eq!(error.to_string(), message);
+    let reserved = nodes.builder().key_prefix("a#redlocks:").build();
+    assert!(reserved.unwrap_err().to_string().contains("reserved"));
 }
