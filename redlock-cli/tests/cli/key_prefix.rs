@@ -41,7 +41,8 @@ async fn each_recipe_is_shared_with_the_full_name_on_postgres() {
 #[tokio::test]
 async fn commands_find_each_recipe_with_and_without_the_prefix() {
     for store in Store::both().unwrap() {
-        show_and_reset(&store.url(), CASES[0]).await;
+        show_and_reset_permits(&store.url(), CASES[0]).await;
+        show_and_reset_recipes(&store.url()).await;
     }
 }
 
@@ -52,8 +53,9 @@ async fn recipes_and_commands_use_the_full_name_in_a_cluster() {
     let url = format!("redis-cluster://127.0.0.1:{}", cluster[0].port());
     share_recipes(&url).await;
     for case in CASES {
-        show_and_reset(&url, case).await;
+        show_and_reset_permits(&url, case).await;
     }
+    show_and_reset_recipes(&url).await;
 }
 
 async fn share_recipes(url: &str) {
@@ -169,7 +171,7 @@ async fn share_value(
 }
 
 /// The program has the prefix and the command has the full name, and then the other way round.
-async fn show_and_reset(url: &str, (prefix, name): (&str, &str)) {
+async fn show_and_reset_permits(url: &str, (prefix, name): (&str, &str)) {
     let urls = [url.to_owned()];
     let full = format!("{prefix}{name}");
     let [with, without] = [(prefix, name), ("", full.as_str())];
@@ -186,7 +188,14 @@ async fn show_and_reset(url: &str, (prefix, name): (&str, &str)) {
         shows("reset", "removed the locks of all holders").await;
         let permit = waiter.await.unwrap().unwrap();
         assert!(permit.release().await.is_released());
+    }
+}
 
+/// The same for all other recipes.
+async fn show_and_reset_recipes(url: &str) {
+    let urls = [url.to_owned()];
+    let [with, without] = [("app:", "s"), ("", "app:s")];
+    for ((host_prefix, host_name), (prefix, name)) in [(with, without), (without, with)] {
         let host = host(url, host_prefix);
         let stem = format!("{host_name}:");
         let commands = async {
