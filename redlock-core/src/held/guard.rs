@@ -246,7 +246,8 @@ impl Guard {
             let held = self.state.snapshot();
             held.may_have_key().difference(held.pending())
         });
-        let spec = self.state.release_spec(targets, now);
+        let local_lock = self.state.take_local_lock();
+        let spec = self.state.release_spec(targets, now, local_lock);
         release(nodes, Arc::clone(id), spec).await
     }
 

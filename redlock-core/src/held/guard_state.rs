@@ -237,6 +237,7 @@ impl GuardState {
 
     /// Reports the loss, and releases the remaining keys when the validity and the grace have passed.
     pub(super) fn end_as_lost(self: &Arc<Self>, loss: Loss) -> LossReason {
+        let local_lock = self.take_local_lock();
         if !loss.release.is_empty() {
             let grace = self.locks.settings.grace;
             let now = self.nodes().now();
@@ -247,11 +248,9 @@ impl GuardState {
             };
             let start = self.keep_until.max(ended.after(grace));
             // The release starts before the notification, because notified tasks may wait for it.
-            let release = self.release_after(start, loss.release);
+            let release = self.release_after(start, loss.release, local_lock);
             self.nodes().background.run(release);
         }
-        // Without a release, the next task gets the local lock after the notification.
-        let _local_lock = self.take_local_lock();
         self.notify_end(self.state());
         loss.reason
     }
