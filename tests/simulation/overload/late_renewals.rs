@@ -21,7 +21,7 @@ fn late_renewals_are_not_sent_all_at_once() {
     let guards = hold(&fleet, stall, 3_000);
     fleet.sim.advance(12 * SECOND);
     // The first 128 renewals time out during the stall, and so move the window.
-    assert_eq!(in_flight.len(), 128 + 1_024);
+    assert_eq!(in_flight.len(), 128 + 1_024, "renewals in flight");
     assert!(guards.iter().all(Guard::is_valid));
 }
 
@@ -33,7 +33,11 @@ fn renewals_that_hang_do_not_cost_the_other_locks() {
     fleet.sim.advance(12 * SECOND);
     for guard in &guards {
         let name = guard.resource().as_str();
-        assert_eq!(guard.is_valid(), !HangingMaster::has(name), "{name}");
+        assert_eq!(
+            guard.is_valid(),
+            !HangingMaster::has(name),
+            "is {name} held?"
+        );
     }
 }
 
