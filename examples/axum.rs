@@ -1,8 +1,9 @@
-//! An axum handler that processes one order per customer at a time.
+//! An axum handler that takes one order from each customer, even if the client hangs up and tries
+//! again. The orders are in the PostgreSQL database that `DATABASE_URL` names.
 //!
 //! `cargo run --example axum --features web -- redis://127.0.0.1:6379`
 
-use std::{error::Error, time::Duration};
+use std::{env, error::Error, time::Duration};
 
 use axum::{
     Router,
@@ -11,35 +12,55 @@ use axum::{
     routing::post,
 };
 use redlocks::Redlock;
+use sqlx::PgPool;
 use tokio::net::TcpListener;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let redlock = redlocks::open(std::env::args().skip(1))?;
+    let redlock = redlocks::open(env::args().skip(1))?;
+    let url = env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL to a postgres:// URL")?;
+    let pool = PgPool::connect(&url).await?;
+    let create = "CREATE TABLE IF NOT EXISTS example_orders (customer BIGINT)";
+    sqlx::query(create).execute(&pool).await?;
+
     let router = Router::new()
         .route("/orders/{customer}", post(order))
-        .with_state(redlock);
-
+        .with_state((redlock, pool));
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("listening on {}", listener.local_addr()?);
     Ok(axum::serve(listener, router).await?)
 }
 
-async fn order(
-    State(redlock): State<Redlock>,
-    Path(customer): Path<String>,
-) -> Result<String, (StatusCode, String)> {
-    let lock = redlock
-        .lock(format!("customer:{customer}"))
-        .timeout(Duration::from_secs(1));
-    let _guard = lock.await.map_err(|error| {
-        let is_busy = error.is_contended();
-        let status = if is_busy {
-            StatusCode::CONFLICT
-        } else {
-            StatusCode::SERVICE_UNAVAILABLE
-        };
-        (status, error.to_string())
-    })?;
-    Ok(format!("ordered for {customer}\n"))
+/// The handler. axum drops it if the client hangs up, but that would not stop the insert. So a task
+/// owns both the guard and the work.
+pub async fn order(
+    State((redlock, pool)): State<(Redlock, PgPool)>,
+    Path(customer): Path<i64>,
+) -> StatusCode {
+    let task = tokio::spawn(order_with_lock(redlock, pool, customer));
+    task.await.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+}
+
+/// Waits up to a second for the customer's lock, and holds it until the order is stored.
+pub async fn order_with_lock(redlock: Redlock, pool: PgPool, customer: i64) -> StatusCode {
+    let lock = redlock.lock(format!("customer:{customer}"));
+    let _guard = match lock.timeout(Duration::from_secs(1)).await {
+        Ok(guard) => guard,
+        Err(error) if error.is_contended() => return StatusCode::CONFLICT,
+        Err(_) => return StatusCode::SERVICE_UNAVAILABLE,
+    };
+    if let Err(error) = insert_first_order(&pool, customer).await {
+        eprintln!("the order has failed: {error}");
+        return StatusCode::INTERNAL_SERVER_ERROR;
+    }
+    StatusCode::OK
+}
+
+async fn insert_first_order(pool: &PgPool, customer: i64) -> sqlx::Result<()> {
+    let find = sqlx::query("SELECT 1 FROM example_orders WHERE customer = $1");
+    if find.bind(customer).fetch_all(pool).await?.is_empty() {
+        let insert = sqlx::query("INSERT INTO example_orders VALUES ($1)");
+        insert.bind(customer).execute(pool).await?;
+    }
+    Ok(())
 }

@@ -3,6 +3,7 @@
 #![cfg(feature = "library")]
 #![expect(dead_code, reason = "only the examples call their `main` functions")]
 
+pub mod axum;
 pub mod custom_node;
 pub mod fenced_redis;
 pub mod fenced_sql;

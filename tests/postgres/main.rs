@@ -17,6 +17,7 @@
 //! | `with_redis` | both stores in one quorum, and moving from one to the other |
 //! | `stalls` | a PostgreSQL or Redis server that stalls or restarts, with default settings |
 //! | `blocked_runtime` | a program that computes without `.await`, on both stores |
+//! | `web_handler` | the example for axum, with a client that hangs up |
 //! | `harness` | the test servers themselves |
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
@@ -42,4 +43,5 @@ mod support;
 mod table;
 mod transactions;
 mod traps;
+mod web_handler;
 mod with_redis;

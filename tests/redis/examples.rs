@@ -12,7 +12,10 @@ use std::{
 };
 
 use redlocks::blocking;
-use redlocks_tests::server::{Server, Servers};
+use redlocks_tests::{
+    postgres::Postgres,
+    server::{Server, Servers},
+};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::locks::{
@@ -51,11 +54,8 @@ struct Running(Child);
 
 impl Running {
     /// Starts an example, and reads the first line of its output.
-    fn start(example: &Path, servers: &Servers) -> (Self, String) {
-        let child = Command::new(example)
-            .args(servers.urls())
-            .stdout(Stdio::piped())
-            .spawn();
+    fn start(example: &mut Command, servers: &Servers) -> (Self, String) {
+        let child = example.args(servers.urls()).stdout(Stdio::piped()).spawn();
         let mut running = Self(child.unwrap());
         let mut line = String::new();
         // The pipe stays open, because the example would panic when it prints to a closed one.
@@ -156,7 +156,7 @@ fn a_scheduled_job_is_sent_by_one_host() {
 #[test]
 fn the_first_process_is_the_leader() {
     let servers = five();
-    let start = || Running::start(&example("leader"), &servers);
+    let start = || Running::start(&mut Command::new(example("leader")), &servers);
     let (first, line) = start();
     assert!(
         line.starts_with("this process is the leader, term "),
@@ -267,11 +267,13 @@ fn a_lock_is_handed_over_to_another_process() {
 #[test]
 fn a_handler_lets_each_customer_order_once_at_a_time() {
     let servers = Servers::start(1).unwrap();
-    let (_program, line) = Running::start(&example("axum"), &servers);
+    let database = Postgres::start().unwrap();
+    let mut program = Command::new(example("axum"));
+    let (_program, line) = Running::start(program.env("DATABASE_URL", database.url()), &servers);
     let address = line.trim().strip_prefix("listening on ").unwrap();
     let send = || {
         let mut stream = TcpStream::connect(address).unwrap();
-        let request = "POST /orders/eve HTTP/1.1\r\nHost: shop\r\nConnection: close\r\n\r\n";
+        let request = "POST /orders/7 HTTP/1.1\r\nHost: shop\r\nConnection: close\r\n\r\n";
         stream.write_all(request.as_bytes()).unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
@@ -289,10 +291,11 @@ fn a_handler_lets_each_customer_order_once_at_a_time() {
         }
     };
     let answer = order();
-    assert!(answer.ends_with("ordered for eve\n"), "{answer}");
+    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    assert_eq!(database.sql("TABLE example_orders").unwrap().trim(), "7");
     let held = blocking::open(servers.urls())
         .unwrap()
-        .lock("customer:eve")
+        .lock("customer:7")
         .unwrap();
     let answer = order();
     assert!(answer.starts_with("HTTP/1.1 409 "), "{answer}");

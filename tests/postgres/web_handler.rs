@@ -1,0 +1,103 @@
+//! The handler of `examples/axum.rs`, with a client that hangs up during the insert and tries
+//! again.
+
+use std::{net::SocketAddr, time::Duration};
+
+use axum::{
+    Router,
+    extract::{Path, State},
+    routing::{MethodRouter, post},
+};
+use redlocks::Redlock;
+use redlocks_examples::axum::{order, order_with_lock};
+use redlocks_tests::postgres::Postgres;
+use sqlx::{Executor, PgPool};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    select,
+    time::{sleep, timeout},
+};
+
+#[tokio::test]
+async fn a_client_that_hangs_up_and_tries_again_gets_one_order() {
+    assert_eq!(orders_after_a_retry(post(order)).await, 1);
+}
+
+#[tokio::test]
+async fn a_handler_that_owns_the_guard_itself_takes_two_orders() {
+    let handler = |State((redlock, pool)): State<(Redlock, PgPool)>, Path(customer): Path<i64>| {
+        order_with_lock(redlock, pool, customer)
+    };
+    assert_eq!(orders_after_a_retry(post(handler)).await, 2);
+}
+
+async fn orders_after_a_retry(handler: MethodRouter<(Redlock, PgPool)>) -> i64 {
+    let server = Postgres::start().unwrap();
+    server.sql(SLOW_TABLE).unwrap();
+    let pool = PgPool::connect(&server.url()).await.unwrap();
+    let router = Router::new()
+        .route("/orders/{customer}", handler)
+        .with_state((redlocks::testkit::redlock(1), pool.clone()));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(axum::serve(listener, router).into_future());
+
+    let mut blocker = pool.begin().await.unwrap();
+    blocker
+        .execute("SELECT pg_advisory_xact_lock(1)")
+        .await
+        .unwrap();
+
+    let mut first = send_order(address).await;
+    wait_for_inserts(&pool, 1).await;
+    first.shutdown().await.unwrap();
+    // axum closes the connection when it drops the handler.
+    assert_eq!(answer(first).await, "");
+
+    select! {
+        answer = answer(send_order(address).await) => {
+            assert!(answer.starts_with("HTTP/1.1 409 "), "{answer}");
+        }
+        () = wait_for_inserts(&pool, 2) => {}
+    }
+
+    blocker.commit().await.unwrap();
+    wait_for_inserts(&pool, 0).await;
+    count(&pool, "SELECT count(*) FROM example_orders").await
+}
+
+/// Each insert waits for an advisory lock, and keeps it until its commit.
+const SLOW_TABLE: &str = "CREATE TABLE example_orders (
+    customer BIGINT, delay TEXT DEFAULT pg_advisory_xact_lock_shared(1)::text)";
+
+async fn wait_for_inserts(pool: &PgPool, expected: i64) {
+    let running =
+        "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ShareLock'";
+    let wait = async {
+        while count(pool, running).await != expected {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(HANG, wait).await.unwrap();
+}
+
+async fn count(pool: &PgPool, query: &str) -> i64 {
+    sqlx::query_scalar(query).fetch_one(pool).await.unwrap()
+}
+
+async fn send_order(address: SocketAddr) -> TcpStream {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let request = b"POST /orders/7 HTTP/1.1\r\nHost: shop\r\nConnection: close\r\n\r\n";
+    stream.write_all(request).await.unwrap();
+    stream
+}
+
+async fn answer(mut stream: TcpStream) -> String {
+    let mut answer = String::new();
+    let read = timeout(HANG, stream.read_to_string(&mut answer));
+    read.await.unwrap().unwrap();
+    answer
+}
+
+const HANG: Duration = Duration::from_secs(60);
