@@ -123,6 +123,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let stale = result.err().ok_or("the late write was accepted")?;
         println!("    rejected: {stale}");
     }
+    // A rejected token stays rejected, so its holder gives up the lock.
+    first_guard.release().await;
+
     let text: String = database.query_row("SELECT text FROM documents", [], |row| row.get(0))?;
     let find = "SELECT balance FROM accounts ORDER BY name DESC LIMIT 1";
     let savings: i64 = database.query_row(find, [], |row| row.get(0))?;

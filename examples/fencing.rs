@@ -21,13 +21,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
         "UPDATE accounts SET balance = 90, fence = ?1 WHERE id = 7 AND fence <= ?1",
         [i64::from(guard.fence())],
     )?;
-    println!(
-        "{}",
-        if changed == 1 {
-            "paid"
-        } else {
-            "too late: another process has the lock"
-        }
-    );
+    // A rejected token stays rejected. To try again, release the lock and acquire it anew.
+    guard.release().await;
+    if changed == 0 {
+        return Err("not paid: the database has seen a larger fencing token".into());
+    }
+    println!("paid");
     Ok(())
 }

@@ -18,7 +18,8 @@ async fn main() -> Result<(), redlocks::Error> {
     election.run(schedule).await
 }
 
-/// Runs only while this process is the leader.
+/// Runs only while this process is the leader. A task from `tokio::spawn` would outlive the term,
+/// so spawn into a `JoinSet` here. Return if the storage rejects the fencing token.
 async fn schedule(term: Term) {
     for job in 1.. {
         println!(

@@ -57,8 +57,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for worker in workers {
         worker.await??;
     }
-    // Returns `None`, because the lock is held. The metrics count this as a failure.
-    assert!(redlock.lock("report:daily").try_acquire().await?.is_none());
+    // The work is skipped, because the lock is held. The metrics count this as a failure.
+    let work = async |_lease| println!("writing a second report");
+    redlock.lock("report:daily").try_run(work).await?;
     print!("{}", prometheus.render());
     report.release().await;
     redlock.flush().await;

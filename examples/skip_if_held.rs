@@ -6,8 +6,9 @@
 async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
-    match redlock.lock("cleanup").try_acquire().await? {
-        Some(_guard) => println!("cleaning up"),
+    let work = async |_lease| println!("cleaning up");
+    match redlock.lock("cleanup").try_run(work).await? {
+        Some(()) => println!("done"),
         None => println!("another process is cleaning up"),
     }
     Ok(())

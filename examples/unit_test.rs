@@ -6,8 +6,8 @@ use redlocks::{Error, Redlock};
 
 /// Returns whether it did the work.
 async fn clean_up(redlock: &Redlock) -> Result<bool, Error> {
-    let guard = redlock.lock("cleanup").try_acquire().await?;
-    Ok(guard.is_some())
+    let work = async |_lease| println!("cleaning up");
+    Ok(redlock.lock("cleanup").try_run(work).await? == Some(()))
 }
 
 #[tokio::main]

@@ -75,7 +75,7 @@ pub struct MemoryNode(Arc<Inner>);
 /// # async fn main() -> Result<(), redlock_core::Error> {
 /// let redlock = redlocks::testkit::redlock(5);
 /// let guard = redlock.lock("job").await?;
-/// assert!(redlock.lock("job").try_acquire().await?.is_none());
+/// assert!(redlock.is_locked("job").await?);
 /// # drop(guard);
 /// # Ok(())
 /// # }

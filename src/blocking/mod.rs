@@ -1,5 +1,8 @@
 #![doc = include_str!("../../docs/blocking.md")]
 
+// Rustdoc lists methods in the order of their modules, and `lock` should come first.
+mod redlock;
+
 mod admin;
 mod bridge;
 mod compute;
@@ -7,7 +10,6 @@ mod guard;
 mod lock;
 mod loss;
 mod recipes;
-mod redlock;
 mod reentrant;
 
 pub use admin::{Listing, ListingError};

@@ -98,7 +98,8 @@ impl Lock {
     ///
     /// Send [`FencedGuard::fence`] with each write, and let the storage reject a smaller number
     /// than the largest it has seen. This keeps a holder that was paused for longer than its lease
-    /// from overwriting newer data.
+    /// from overwriting newer data. If the storage rejects the number, release the lock, even if
+    /// the guard is still valid: only a new guard has a larger one.
     ///
     /// Locks on several resources do not support fencing tokens.
     pub fn fenced(mut self) -> Lock<FencedGuard> {
@@ -325,7 +326,7 @@ impl<G: LockGuard> Lock<G> {
     /// ```
     ///
     /// The body runs only while the lock is held. If the lock is lost, the body is dropped at its
-    /// next `.await`.
+    /// next `.await`. **Work that it has spawned continues**: see "Cancel safety" below.
     ///
     /// If the compiler reports "type annotations needed", name the error type in the body's last
     /// `Ok`:
@@ -353,6 +354,13 @@ impl<G: LockGuard> Lock<G> {
     /// # Cancel safety
     ///
     /// If the future is dropped, the body is dropped and the lock is released in the background.
+    /// That stops no SQL statement, thread, task or process that the body has started. So **the
+    /// work must own the guard**, or end with it:
+    ///
+    /// * In a web handler, `select!` or a timeout, make this call in a spawned task. Await that
+    ///   task before `main` returns.
+    /// * For `spawn_blocking`, [acquire](Self::acquire) a guard, and move it into the closure.
+    /// * Start tasks in a `JoinSet` that the body owns, and processes with `kill_on_drop`.
     pub fn run<F, R, T, E>(
         &self,
         body: F,
@@ -375,7 +383,7 @@ impl<G: LockGuard> Lock<G> {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the body is dropped and the lock is released in the background.
+    /// The same as for [`run`](Self::run): work that the body has started can outlive the lock.
     pub fn try_run<F, R, T, E>(
         &self,
         body: F,

@@ -1,11 +1,13 @@
 //! The API: [`Redlock`], its builder, [`Lock`], and the administration of locks.
 
+// Rustdoc lists methods in the order of their modules, and `lock` should come first.
+mod redlock;
+
 mod admin;
 mod builder;
 mod constructors;
 mod inspect;
 mod lock;
-mod redlock;
 mod run;
 mod sealed;
 mod shared;

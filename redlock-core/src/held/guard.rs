@@ -20,6 +20,9 @@ use crate::{
 /// A lock can be lost while its guard exists, for example because too few nodes answer.
 /// [`lost`](Self::lost) reports that, and [`check`](Self::check) tests it before a step that needs
 /// the lock.
+///
+/// **The work must own the guard.** Move it into the task or thread that does the work. Otherwise a
+/// cancelled caller releases the lock while the work continues.
 #[derive(derive_more::Debug)]
 #[debug("Guard({:?}, {:?}, valid for {:?})", self.resources(), self.token(), self.remaining())]
 #[must_use = "a guard that is dropped releases its lock at once"]
@@ -133,7 +136,8 @@ impl Guard {
     }
 
     /// Runs `body` only while the lock is held, and returns its output. If the lock is lost, the
-    /// body is dropped at its next `.await`.
+    /// body is dropped at its next `.await`. That stops no thread, task or process that it has
+    /// started.
     ///
     /// Unlike [`Lock::run`](crate::Lock::run), this takes any future, and does not release the
     /// lock.

@@ -21,7 +21,8 @@ impl Release {
         self.outcome
     }
 
-    /// Whether the lock was held until now, and a majority of nodes has released it.
+    /// Whether the lock was held until now, and a majority of nodes has released it. This is also
+    /// false if [`hold_at_least`](crate::Lock::hold_at_least) keeps the lock.
     pub fn is_released(&self) -> bool {
         self.outcome == ReleaseOutcome::Released
     }

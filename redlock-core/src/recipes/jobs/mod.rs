@@ -136,7 +136,9 @@ impl Once {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the job is dropped, and another host may run it.
+    /// If the future is dropped, the job is dropped, and another host may run it. Threads, tasks
+    /// and processes that the job has started continue, as with [`Lock::run`]. So await this call
+    /// before `main` returns.
     pub fn run<F, R, T, E>(
         &self,
         job: F,
