@@ -111,6 +111,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let late = write(&mut server, &key, first_fence, b"no apples").await?;
     let stale = late.err().ok_or("the late write was accepted")?;
     println!("    rejected: {stale}");
+    // A rejected token stays rejected, so its holder gives up the lock.
+    first_guard.release().await;
+
     let result = enter(&mut server, &key, second_fence)
         .await??
         .unwrap_or_default();
