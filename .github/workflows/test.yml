@@ -12,6 +12,14 @@ on:
 permissions:
   contents: read
 
+env:
+  # Warnings are errors here, so a new compiler must not arrive by itself.
+  RUSTUP_TOOLCHAIN: 1.95.0
+
+defaults:
+  run:
+    shell: bash
+
 jobs:
   test:
     runs-on: ubuntu-latest
@@ -20,6 +28,7 @@ jobs:
       - uses: actions/checkout@v4
       # Installs other versions of the servers. Without it, their tests are left out.
       - uses: mamba-org/setup-micromamba@v2
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       - run: scripts/test --full
 
   oldest-rust:
@@ -39,6 +48,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo check --locked -p redlock-cli
       - run: >-
           cargo test --locked --tests -p redlock-core -p redlock-testkit -p redlocks-tests
@@ -50,5 +60,6 @@ jobs:
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: scripts/proofs
       - run: scripts/mutants
