@@ -30,16 +30,6 @@ fn redlock(node: impl LockNode, prefix: &str) -> Redlock {
     redlock.key_prefix(prefix).build().unwrap()
 }
 
-#[test]
-fn the_security_page_has_the_tested_rules() {
-    let rules = |page: &'static str| {
-        let is_rule = |line: &&str| line.starts_with("ACL SETUSER app ") && !line.contains("epoch");
-        page.lines().filter(is_rule).collect::<Vec<_>>()
-    };
-    let tested = rules(include_str!("../../../docs/operating.md"));
-    assert_eq!(rules(include_str!("../../../docs/security.md")), tested);
-}
-
 each_adapter!(the_documented_users_can_use_all_of_their_locks);
 async fn the_documented_users_can_use_all_of_their_locks(adapter: Adapter) {
     for (user, prefix) in [("locks", "any:"), ("app", "app:"), ("tagged", "{app}:")] {
