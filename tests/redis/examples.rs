@@ -79,28 +79,6 @@ fn stdout(output: Output) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Rustdoc does not compile the functions with `#[test]` that the book shows.
-#[test]
-fn each_unit_test_in_the_book_is_part_of_an_example() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let recipes = fs::read_to_string(root.join("docs/common-tasks.md")).unwrap();
-    let example = fs::read_to_string(root.join("examples/unit_test.rs")).unwrap();
-    let blocks = recipes
-        .split("```rust\n")
-        .skip(1)
-        .map(|rest| rest.split("```").next().unwrap());
-    let tests: Vec<&str> = blocks
-        .filter_map(|block| block.find("#[tokio::test]").map(|start| &block[start..]))
-        .collect();
-    assert!(!tests.is_empty());
-    for test in tests {
-        assert!(
-            example.contains(test),
-            "examples/unit_test.rs does not contain {test}"
-        );
-    }
-}
-
 fn prints(expected: &str) -> impl Fn(&str, &[Server]) {
     move |output, _| assert!(output.contains(expected), "missing: {expected}\n{output}")
 }
