@@ -181,9 +181,9 @@ pub(crate) struct Extend {
 /// expires on the nodes. Background processes in the group are stopped in the same way before the
 /// lock is released. If `redlock` itself is killed, the group gets SIGKILL at once.
 ///
-/// On Linux, the same applies to descendants in other process groups, such as `timeout`, unless
-/// they have started their own session. If `redlock` is killed, orphans in other groups can
-/// survive.
+/// On Linux, the same applies to descendants in other process groups, such as `timeout`. Those in
+/// other sessions, as with `su -c`, are also stopped, except a daemon that has left its parent. If
+/// `redlock` is killed, orphans in other groups can survive.
 ///
 /// The command gets these environment variables: REDLOCK_RESOURCE, the name of the lock;
 /// REDLOCK_TOKEN; REDLOCK_DEADLINE, when the lock ends if it is not renewed, as it was at the

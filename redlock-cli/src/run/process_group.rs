@@ -38,6 +38,7 @@ use crate::{args::Run, outcome::print_message};
 /// is killed.
 ///
 /// On Linux, this includes the descendants in other groups, such as the one that `timeout` starts.
+/// From the first signal to stop, it also includes other sessions, except those of daemons.
 #[derive(Debug)]
 pub(super) struct ProcessGroup {
     /// The group ID, which is also the command's process ID. On Linux, the command is reaped last,
@@ -138,7 +139,7 @@ impl ProcessGroup {
     }
 
     /// Sends a signal to all processes of the command.
-    pub(super) fn forward(&self, number: i32) {
+    pub(super) fn forward(&mut self, number: i32) {
         let Some(signal) = Signal::from_named_raw(number) else {
             return;
         };
@@ -263,7 +264,7 @@ impl ProcessGroup {
 
     /// Handles a suspended command. If it needs the terminal, moves it to the foreground. After
     /// Ctrl-Z, suspends this process's own shell job too, until `fg` sends SIGCONT.
-    fn suspended(&self, signal: i32) {
+    fn suspended(&mut self, signal: i32) {
         // Without a terminal, the command was suspended on purpose. It keeps the lock.
         let Some(terminal) = &self.terminal else {
             return;
@@ -302,13 +303,17 @@ impl ProcessGroup {
         true
     }
 
-    fn signal(&self, signal: Signal) {
+    fn signal(&mut self, signal: Signal) {
         if self.has_ended {
             return;
         }
         // Search first, so that processes that a signal handler starts do not get the signal.
         #[cfg(target_os = "linux")]
-        let others = self.descendants.outside(self.id);
+        let others = if signal == Signal::KILL || STOP_SIGNALS.contains(&signal) {
+            self.descendants.record_sessions(self.id)
+        } else {
+            self.descendants.outside(self.id)
+        };
         // The signal may end their parents, and then the watchdog could not find them.
         #[cfg(target_os = "linux")]
         if let Some(watchdog) = &self.watchdog {

@@ -31,13 +31,16 @@ pub(super) fn reap_orphans(is_adopted: impl Fn(Pid) -> bool) -> bool {
     }
 }
 
-/// Finds the processes of a command: its group, and all descendants that have not started a session
-/// of their own. This process adopts orphans, so they remain its descendants.
+/// Finds the processes of a command: its group, and all descendants in this session or in a
+/// recorded one. This process adopts orphans, so they remain its descendants.
 #[derive(Debug)]
 pub(super) struct Descendants {
     /// The processes that existed before the command. Some are children of this process: the
     /// watchdog, and those that the caller had started before its `exec`.
     older: HashSet<Identity>,
+    /// The recorded sessions. They only select among descendants, so an unrelated session that
+    /// reuses an id gets no signal.
+    sessions: HashSet<i32>,
     /// The process that was found alive last time. It is checked first, because reading all
     /// processes is slow.
     alive: Option<Process>,
@@ -73,16 +76,34 @@ impl Descendants {
     pub(super) fn from_now() -> Self {
         let processes = ProcessTable::read().processes;
         let older = processes.iter().map(|process| process.identity).collect();
-        Self { older, alive: None }
+        Self {
+            older,
+            sessions: HashSet::new(),
+            alive: None,
+        }
+    }
+
+    /// Adds the sessions whose parents still lead to the command, such as that of `su -c`. Call
+    /// this before a signal ends these parents: afterwards, their children look like daemons.
+    ///
+    /// Returns the same as [`Self::outside`], because a second search would delay the signal.
+    pub(super) fn record_sessions(&mut self, group: Pid) -> Vec<Identity> {
+        let processes = ProcessTable::read().processes;
+        loop {
+            let running = self.running(&processes, group);
+            let parents: HashSet<_> = running.iter().map(|p| p.identity.id).collect();
+            let children = processes.iter().filter(|p| parents.contains(&p.parent));
+            let known = self.sessions.len();
+            self.sessions.extend(children.map(|child| child.session));
+            if self.sessions.len() == known {
+                return not_in_group(&running, group);
+            }
+        }
     }
 
     /// The running processes of the command that have left its `group`.
     pub(super) fn outside(&self, group: Pid) -> Vec<Identity> {
-        self.running(&ProcessTable::read().processes, group)
-            .iter()
-            .filter(|process| process.group != group.as_raw_pid())
-            .map(|process| process.identity)
-            .collect()
+        not_in_group(&self.running(&ProcessTable::read().processes, group), group)
     }
 
     /// Whether only zombies are left of the command; `None` if that is unknown. May miss a process
@@ -114,8 +135,9 @@ impl Descendants {
             found.extend(rest.extract_if(.., |process| process.parent == parent));
             next += 1;
         }
+        found.retain(|p| p.session == this.session || self.sessions.contains(&p.session));
         // An orphan in the group of this process comes from one of the caller's processes.
-        found.retain(|p| !p.is_zombie && p.session == this.session && p.group != this.group);
+        found.retain(|p| !p.is_zombie && p.group != this.group);
         found
     }
 }
@@ -189,6 +211,14 @@ impl Process {
     }
 }
 
+fn not_in_group(processes: &[Process], group: Pid) -> Vec<Identity> {
+    processes
+        .iter()
+        .filter(|process| process.group != group.as_raw_pid())
+        .map(|process| process.identity)
+        .collect()
+}
+
 /// Whether `/proc` may be mounted so that it hides processes of other users.
 fn may_hide_processes() -> bool {
     fs::read_to_string("/proc/self/mountinfo").map_or(true, |mounts| mounts.contains("hidepid="))
@@ -228,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn only_descendants_of_the_command_in_this_session_are_selected() {
+    fn only_descendants_in_this_session_or_a_recorded_one_are_selected() {
         let this = getpid().as_raw_pid();
         let process = |id, parent, group, session| Process {
             identity: Identity { id, started: 1 },
@@ -238,24 +268,39 @@ mod tests {
             is_zombie: false,
         };
         // These ids are above the kernel's limit, so they differ from that of this process.
-        let [caller, command, daemon, a, b, c, d, e, f, g] =
-            std::array::from_fn(|index| i32::MAX - i32::try_from(index).unwrap());
+        let [
+            caller,
+            command,
+            daemon,
+            recorded,
+            reused,
+            a,
+            b,
+            c,
+            d,
+            e,
+            f,
+            g,
+        ] = std::array::from_fn(|index| i32::MAX - i32::try_from(index).unwrap());
         let older = [process(this, caller, caller, 1), process(a, this, a, 1)];
         let others = [
             process(b, a, b, 1),
             process(c, this, caller, 1),
             process(d, caller, d, 1),
             process(daemon, command, daemon, daemon),
+            process(reused, caller, reused, reused),
         ];
         let selected = [
             process(command, this, command, 1),
             process(e, this, e, 1),
+            process(recorded, this, recorded, recorded),
             process(f, e, f, 1),
             // Started before its parent became a daemon.
             process(g, daemon, g, 1),
         ];
         let descendants = Descendants {
             older: older.iter().map(|process| process.identity).collect(),
+            sessions: HashSet::from([recorded, reused]),
             alive: None,
         };
         let all = [&older[..], &others, &selected].concat();

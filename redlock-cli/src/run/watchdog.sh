@@ -5,17 +5,24 @@ read -r group && [ "$group" != done ] || exit
 others=
 while read -r line; do [ "$line" = done ] && exit; others=$line; done
 
-# Sets id, sid and started for a process. Its name can contain `) ` and line breaks.
+# Sets id and started for a process. Its name can contain `) ` and line breaks.
 read_stat() {
     stat=
     while read -r line; do stat="$stat$line"; done <"/proc/$1/stat"
     set -- "${stat%% *}" ${stat##*) }
-    id=$1 sid=$5 started=${21}
+    id=$1 started=${21}
 }
 
-# Adds a process and its descendants to `found`.
+# Whether the process `id:start time` still exists. The id alone may have been reused.
+exists() {
+    read_stat "${1%:*}"
+    [ "$id:$started" = "$1" ]
+}
+
+# Adds a process and its descendants to `found`, in any session.
 walk() {
-    found="$found $1"
+    read_stat "$1"
+    found="$found $1:$started"
     for file in /proc/"$1"/task/*/children; do
         children=
         read -r children <"$file"
@@ -32,14 +39,10 @@ kill -KILL "-$group"
 # The ids differ if there is no /proc, or if it belongs to another PID namespace.
 read_stat self
 [ "$id" = $$ ] || exit
-session=$sid
 
 for other in $others; do
-    read_stat "${other%:*}"
-    # The id alone may have been reused.
-    [ "$id:$started" = "$other" ] && walk "$id"
+    exists "$other" && walk "$id"
 done
 for process in $found; do
-    read_stat "$process"
-    [ "$sid" = "$session" ] && kill -KILL "-$id" "$id"
+    exists "$process" && kill -KILL "-$id" "$id"
 done

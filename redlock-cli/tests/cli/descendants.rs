@@ -1,9 +1,10 @@
-//! `run` with a command whose descendants start their own process groups.
+//! `run` with a command whose descendants start their own process groups or sessions.
 
 use std::{
     collections::BTreeMap,
     fs,
     io::{PipeWriter, Write, pipe},
+    os::unix::process::{CommandExt, ExitStatusExt},
     process::Command,
 };
 
@@ -19,9 +20,14 @@ const CALLER: &str = r#"
     exec "$@""#;
 
 /// Starts a daemon, and a worker in each kind of process group. Ends after a line of input.
+///
+/// Like `su -c`, `setsid -fw` starts a child in a new session, and waits for it.
 const JOB: &str = r#"
     trap 'echo supervised $$' WINCH
-    setsid sh -c "$BYSTANDER" daemon &
+    (setsid sh -c "$BYSTANDER" daemon &)
+    setsid -fw sh -c "$WORKER" session &
+    setsid -fw setsid -fw sh -c "$WORKER" nested-session &
+    setsid -fw sh -c '(sh -c "$WORKER" orphan-in-session &); sleep 100' &
     timeout 100 sh -c "$WORKER" timeout &
     timeout 100 sh -c 'timeout 100 sh -c "$WORKER" nested; :' &
     timeout 100 sh -c '(sh -c "$WORKER" orphan-in-group &); sleep 100' &
@@ -92,6 +98,43 @@ fn all_groups_end_if_redlock_is_killed_after_sigterm() {
     job.assert_only_bystanders_run();
 }
 
+#[test]
+fn a_daemon_survives_a_normal_end_although_its_parent_has_received_a_signal() {
+    let cli = TestCli::start();
+    let script = "trap 'exit 0' USR1; setsid sh -c 'echo $$; exec sleep 100' 2>/dev/null & wait";
+    let mut run = RunningCommand::start(&mut cli.command(&["run", "a", "--", "sh", "-c", script]));
+    let daemon = Pid::from_raw(run.next_line().parse().unwrap()).unwrap();
+    run.signal(Signal::USR1);
+    assert_eq!(run.wait(), (Some(0), String::new()));
+    assert!(!matches!(state(daemon), None | Some('Z' | 'X')));
+    kill_process(daemon, Signal::KILL).unwrap();
+}
+
+#[test]
+fn the_helper_does_not_kill_a_process_that_has_reused_an_id() {
+    let start = || Command::new("sleep").arg("100").process_group(0).spawn();
+    let mut command = start().unwrap();
+    let mut stranger = start().unwrap();
+    let (reader, mut input) = pipe().unwrap();
+    writeln!(input, "{}\n{}:1", command.id(), stranger.id()).unwrap();
+    drop(input);
+    let script = include_str!("../../src/run/watchdog.sh");
+    Command::new("sh")
+        .args(["-c", script])
+        .stdin(reader)
+        .output()
+        .unwrap();
+    kill_process(Pid::from_child(&stranger), Signal::TERM).unwrap();
+    assert_eq!(
+        command.wait().unwrap().signal(),
+        Some(Signal::KILL.as_raw())
+    );
+    assert_eq!(
+        stranger.wait().unwrap().signal(),
+        Some(Signal::TERM.as_raw())
+    );
+}
+
 /// `redlock run` with [`JOB`], started by [`CALLER`].
 struct Job {
     running: RunningCommand,
@@ -124,7 +167,7 @@ impl Job {
             bystanders: BTreeMap::new(),
             cli,
         };
-        while job.workers.len() < 5 || job.bystanders.len() < 4 {
+        while job.workers.len() < 8 || job.bystanders.len() < 4 {
             let line = job.running.next_line();
             let words: Vec<_> = line.split(' ').collect();
             let processes = match words[0] {
