@@ -179,7 +179,11 @@ impl RunCommand<'_> {
                 return Err(self.not_started(&error));
             }
         };
-        let loss = self.supervise(&guard, &mut group).await;
+        let mut loss = self.supervise(&guard, &mut group).await;
+        let has_exited = matches!(group.status, Some(Exit::Code(_)));
+        if has_exited && loss.is_none() && self.stop_signal.is_none() && group.is_alive() {
+            loss = self.supervise_rest(&guard, &mut group).await;
+        }
         let is_alive = group.is_alive();
         // After a signal, a command may exit with 0 although its work is unfinished.
         let has_succeeded = group.status == Some(Exit::Code(0)) && self.stop_signal.is_none();
@@ -279,6 +283,30 @@ impl RunCommand<'_> {
                     group.forward(signal);
                 }
                 () = group.wait() => return guard.loss().reason(),
+            }
+        }
+    }
+
+    /// Lets the remaining processes finish within the grace: a filter may still be writing the
+    /// command's log. A loss or a signal to stop ends the wait. Returns the reason of a loss.
+    async fn supervise_rest(
+        &mut self,
+        guard: &Guard,
+        group: &mut ProcessGroup,
+    ) -> Option<LossReason> {
+        let deadline = self.runtime.now().after(self.grace);
+        loop {
+            tokio::select! {
+                biased;
+                reason = guard.lost() => return Some(reason),
+                signal = self.signals.next() => {
+                    // This is no `stop_signal`, because the command has ended by itself.
+                    if STOP_SIGNALS.map(Signal::as_raw).contains(&signal) {
+                        return None;
+                    }
+                    group.forward(signal);
+                }
+                () = group.wait_for_rest(&self.runtime, deadline) => return guard.loss().reason(),
             }
         }
     }

@@ -155,6 +155,24 @@ impl ProcessGroup {
         }
     }
 
+    /// Waits for the processes that an ended command has left, at most until the deadline.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, this can be called again.
+    pub(super) async fn wait_for_rest(&mut self, runtime: &dyn Runtime, deadline: Moment) {
+        // Background processes ignore Ctrl-C, so it must reach this process.
+        if let Some(terminal) = &self.terminal {
+            terminal.take_back();
+        }
+        // They are orphans now, which the watchdog cannot find.
+        #[cfg(target_os = "linux")]
+        if let Some(watchdog) = &self.watchdog {
+            watchdog.watch_others(&self.descendants.outside(self.id));
+        }
+        self.ends_before(runtime, deadline).await;
+    }
+
     /// Sends SIGTERM, and SIGKILL at the deadline. Returns whether all processes have ended. If
     /// not, some cannot be killed, and may still do their work.
     pub(super) async fn stop(&mut self, runtime: &dyn Runtime, deadline: Moment) -> bool {

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a panic in a test is the failure")]
 
 mod admin;
+#[cfg(target_os = "linux")]
+mod background;
 #[cfg(unix)]
 mod bystander;
 #[cfg(target_os = "linux")]

@@ -410,7 +410,7 @@ fn orphans_that_end_while_the_command_runs_are_reaped() {
 fn the_command_is_reaped_after_its_background_processes() {
     let cli = TestCli::start();
     let script = "(trap 'echo asked to end' TERM; echo ready; while :; do sleep 0.01; done) & \
-                  echo $$; read end; exit 0";
+                  echo $$; read end; kill $$";
     let args = [
         "run", "a", "--ttl", "10m", "--grace", "5m", "--", "sh", "-c", script,
     ];
@@ -425,7 +425,7 @@ fn the_command_is_reaped_after_its_background_processes() {
     let group = Pid::from_raw(command.parse().unwrap()).unwrap();
     rustix::process::kill_process_group(group, Signal::KILL).unwrap();
     assert!(stat.unwrap().contains(") Z "));
-    assert_eq!(running.wait().0, Some(0));
+    assert_eq!(running.wait().0, Some(143));
 }
 
 /// Simulates a process stuck in uninterruptible I/O. Its parent starts its own session and uses

@@ -1,0 +1,99 @@
+//! `run` while it waits for the background processes of a command that has exited.
+
+use std::{
+    io::{PipeWriter, pipe},
+    time::Duration,
+};
+
+use rustix::process::{Pid, Signal};
+
+use crate::{
+    descendants::state,
+    support::{RunningCommand, TestCli, wait_until},
+};
+
+/// Logs one line through [`FILTER`], which runs in another process group.
+const SCRIPT: &str =
+    r#"exec 3<&0 > >(exec timeout 200 sh -c "$FILTER" $$); echo last line; exit $0"#;
+
+/// Reports the end of the script, and holds back the log until the test closes the input.
+const FILTER: &str = r#"
+    trap 'echo stopped; exit' TERM
+    until grep -q ') Z ' /proc/$0/stat; do sleep 0.01; done
+    echo $$
+    read end <&3
+    cat"#;
+
+/// The grace is longer than any wait of a test, and the rest is short enough for early renewals.
+const TTL: Duration = Duration::from_secs(306);
+const GRACE: &str = "--grace=300s";
+
+#[test]
+fn the_lock_is_held_until_a_filter_has_written_the_end_of_the_log() {
+    for (code, next_output) in [(0, ""), (3, "ran\n")] {
+        let cli = TestCli::start();
+        let (mut running, input, _) = start(&cli, code);
+        running.signal(Signal::WINCH);
+        assert_eq!(cli.run(&["run", "a", "--", "true"]).code, Some(75));
+        drop(input);
+        assert_eq!(running.next_line(), "last line");
+        assert_eq!(running.wait(), (Some(code), String::new()));
+        cli.assert_holder("a", None);
+        assert_eq!(output_of_next_host(&cli), next_output);
+    }
+}
+
+#[test]
+fn a_signal_to_stop_ends_the_wait_and_the_job_is_done() {
+    let cli = TestCli::start();
+    let (mut running, _input, _) = start(&cli, 0);
+    running.signal(Signal::INT);
+    assert_eq!(running.next_line(), "stopped");
+    let (code, stderr) = running.wait();
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(!stderr.contains("after signal"), "{stderr}");
+    assert_eq!(output_of_next_host(&cli), "");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_loss_ends_the_wait_and_the_job_is_done() {
+    let cli = TestCli::start();
+    let (mut running, _input, _) = start(&cli, 0);
+    for server in cli.servers.iter() {
+        server.cmd::<()>(&["SET", "a", "another"]).unwrap();
+    }
+    assert_eq!(running.next_line(), "stopped");
+    let (code, stderr) = running.wait();
+    assert_eq!(code, Some(76), "{stderr}");
+    assert!(stderr.contains("counts as done"), "{stderr}");
+}
+
+#[test]
+fn the_filter_ends_if_redlock_is_killed_during_the_wait() {
+    let cli = TestCli::start();
+    let (running, _input, filter) = start(&cli, 0);
+    running.signal(Signal::KILL);
+    wait_until("the filter has ended", || {
+        matches!(state(filter), None | Some('Z' | 'X'))
+    });
+}
+
+/// Runs [`SCRIPT`] until `redlock` waits for the filter. Returns the filter's input and id, too.
+fn start(cli: &TestCli, code: i32) -> (RunningCommand, PipeWriter, Pid) {
+    let (reader, input) = pipe().unwrap();
+    let ttl = format!("--ttl={}s", TTL.as_secs());
+    let mut command = cli.with_default_timeout(&["run", "a", "--once-per=1d", &ttl, GRACE]);
+    command.args(["--", "bash", "-c", SCRIPT, &code.to_string()]);
+    let mut running = RunningCommand::start(command.env("FILTER", FILTER).stdin(reader));
+    let filter = Pid::from_raw(running.next_line().parse().unwrap()).unwrap();
+    // A renewal shows that `redlock` has run since the script ended.
+    cli.wait_for_renewal("a", TTL);
+    (running, input, filter)
+}
+
+fn output_of_next_host(cli: &TestCli) -> String {
+    let output = cli.run(&["run", "a", "--once-per=1d", "--", "echo", "ran"]);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    output.stdout
+}
