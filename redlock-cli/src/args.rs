@@ -22,6 +22,7 @@ pub(crate) struct Cli {
 
 /// The options of every command.
 #[derive(Args, Debug)]
+#[command(next_help_heading = "Global options")]
 pub(crate) struct Common {
     /// A node: `redis://[[user]:password@]host[:port][/database]`, rediss://… for TLS,
     /// unix:///path, or `postgres://user[:password]@host[:port]/database`. Repeat the option for
