@@ -11,9 +11,11 @@ use axum::{
     http::StatusCode,
     routing::post,
 };
+use futures::FutureExt;
 use redlocks::Redlock;
 use sqlx::PgPool;
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, signal::ctrl_c};
+use tokio_util::task::TaskTracker;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -23,21 +25,32 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let create = "CREATE TABLE IF NOT EXISTS example_orders (customer BIGINT)";
     sqlx::query(create).execute(&pool).await?;
 
+    let tasks = TaskTracker::new();
     let router = Router::new()
         .route("/orders/{customer}", post(order))
-        .with_state((redlock, pool));
+        .with_state((redlock.clone(), pool, tasks.clone()));
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("listening on {}", listener.local_addr()?);
-    Ok(axum::serve(listener, router).await?)
+    let server = axum::serve(listener, router);
+    server.with_graceful_shutdown(ctrl_c().map(drop)).await?;
+
+    // axum has not waited for the tasks of clients that have hung up.
+    tasks.close();
+    tasks.wait().await;
+    redlock.flush().await;
+    Ok(())
 }
+
+/// The state of the router.
+pub type Shop = (Redlock, PgPool, TaskTracker);
 
 /// The handler. axum drops it if the client hangs up, but that would not stop the insert. So a task
 /// owns both the guard and the work.
 pub async fn order(
-    State((redlock, pool)): State<(Redlock, PgPool)>,
+    State((redlock, pool, tasks)): State<Shop>,
     Path(customer): Path<i64>,
 ) -> StatusCode {
-    let task = tokio::spawn(order_with_lock(redlock, pool, customer));
+    let task = tasks.spawn(order_with_lock(redlock, pool, customer));
     task.await.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 

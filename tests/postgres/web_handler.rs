@@ -8,8 +8,7 @@ use axum::{
     extract::{Path, State},
     routing::{MethodRouter, post},
 };
-use redlocks::Redlock;
-use redlocks_examples::axum::{order, order_with_lock};
+use redlocks_examples::axum::{Shop, order, order_with_lock};
 use redlocks_tests::postgres::Postgres;
 use sqlx::{Executor, PgPool};
 use tokio::{
@@ -18,6 +17,7 @@ use tokio::{
     select,
     time::{sleep, timeout},
 };
+use tokio_util::task::TaskTracker;
 
 #[tokio::test]
 async fn a_client_that_hangs_up_and_tries_again_gets_one_order() {
@@ -26,19 +26,23 @@ async fn a_client_that_hangs_up_and_tries_again_gets_one_order() {
 
 #[tokio::test]
 async fn a_handler_that_owns_the_guard_itself_takes_two_orders() {
-    let handler = |State((redlock, pool)): State<(Redlock, PgPool)>, Path(customer): Path<i64>| {
+    let handler = |State((redlock, pool, _)): State<Shop>, Path(customer): Path<i64>| {
         order_with_lock(redlock, pool, customer)
     };
     assert_eq!(orders_after_a_retry(post(handler)).await, 2);
 }
 
-async fn orders_after_a_retry(handler: MethodRouter<(Redlock, PgPool)>) -> i64 {
+async fn orders_after_a_retry(handler: MethodRouter<Shop>) -> i64 {
     let server = Postgres::start().unwrap();
     server.sql(SLOW_TABLE).unwrap();
     let pool = PgPool::connect(&server.url()).await.unwrap();
     let router = Router::new()
         .route("/orders/{customer}", handler)
-        .with_state((redlocks::testkit::redlock(1), pool.clone()));
+        .with_state((
+            redlocks::testkit::redlock(1),
+            pool.clone(),
+            TaskTracker::new(),
+        ));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(axum::serve(listener, router).into_future());
