@@ -69,10 +69,16 @@ pub(crate) enum ClientKind {
     LeaseRow,
     #[cfg(feature = "peers")]
     Rslock,
+    /// `rslock` without Nagle's algorithm.
+    #[cfg(feature = "peers")]
+    RslockNodelay,
     #[cfg(feature = "peers")]
     DistributedLockRedis,
     #[cfg(feature = "peers")]
     RedisLock,
+    /// `redis-lock` without Nagle's algorithm.
+    #[cfg(feature = "peers")]
+    RedisLockNodelay,
     /// `redlock`, which blocks the thread that calls it.
     #[cfg(feature = "peers")]
     Redlock,
@@ -105,9 +111,13 @@ impl ClientKind {
             #[cfg(feature = "peers")]
             Self::Rslock => "rslock",
             #[cfg(feature = "peers")]
+            Self::RslockNodelay => "rslock, TCP_NODELAY",
+            #[cfg(feature = "peers")]
             Self::DistributedLockRedis => "distributed-lock-redis",
             #[cfg(feature = "peers")]
             Self::RedisLock => "redis-lock",
+            #[cfg(feature = "peers")]
+            Self::RedisLockNodelay => "redis-lock, TCP_NODELAY",
             #[cfg(feature = "peers")]
             Self::Redlock => "redlock (blocking)",
         }
@@ -137,9 +147,13 @@ impl ClientKind {
             #[cfg(feature = "peers")]
             Self::Rslock => peers::rslock(urls),
             #[cfg(feature = "peers")]
+            Self::RslockNodelay => peers::rslock_nodelay(urls)?,
+            #[cfg(feature = "peers")]
             Self::DistributedLockRedis => peers::distributed_lock_redis(urls).await?,
             #[cfg(feature = "peers")]
             Self::RedisLock => peers::redis_lock(urls).await?,
+            #[cfg(feature = "peers")]
+            Self::RedisLockNodelay => peers::redis_lock_nodelay(urls).await?,
             #[cfg(feature = "peers")]
             Self::Redlock => peers::redlock(urls),
         })

@@ -1,4 +1,5 @@
-//! Other lock libraries. Each is used as in its own documentation.
+//! Other lock libraries. Each is used as in its own documentation, and two also with
+//! `TCP_NODELAY`.
 
 use std::{future::ready, sync::Arc};
 
@@ -6,17 +7,28 @@ use async_trait::async_trait;
 use distributed_lock_core::prelude::*;
 use distributed_lock_redis::{RedisLockHandle, RedisLockProvider};
 use futures::future::try_join_all;
-use redis_for_redis_lock::{Client, aio::MultiplexedConnection};
+use redis::{ConnectionInfo, io::tcp::TcpSettings};
+use redis_for_redis_lock::{Client, IntoConnectionInfo, aio::MultiplexedConnection};
 use redis_lock::{LockAcrossOptions, lock_across};
 use redlock::RedLock;
 use rslock::{Lock, LockManager};
-use tokio::{sync::Mutex, task::spawn_blocking};
+use tokio::{net::TcpStream, sync::Mutex, task::spawn_blocking};
 
 use super::{HeldLock, LockClient, TTL};
 use crate::Failure;
 
 pub(super) fn rslock(urls: &[String]) -> Box<dyn LockClient> {
     Box::new(Rslock(LockManager::new(urls.to_vec())))
+}
+
+pub(super) fn rslock_nodelay(urls: &[String]) -> Result<Box<dyn LockClient>, Failure> {
+    let settings = TcpSettings::default().set_nodelay(true);
+    let mut servers = Vec::new();
+    for url in urls {
+        let server: ConnectionInfo = url.parse()?;
+        servers.push(server.set_tcp_settings(settings.clone()));
+    }
+    Ok(Box::new(Rslock(LockManager::new(servers))))
 }
 
 /// It tries again after a random time up to 200 ms.
@@ -76,6 +88,21 @@ pub(super) async fn redis_lock(urls: &[String]) -> Result<Box<dyn LockClient>, F
     Ok(Box::new(RedisLock(
         try_join_all(urls.iter().map(connect)).await?,
     )))
+}
+
+/// Opens the sockets itself. This version of redis-rs sets `TCP_NODELAY` only through a Cargo
+/// feature, which would also affect [`redis_lock()`].
+pub(super) async fn redis_lock_nodelay(urls: &[String]) -> Result<Box<dyn LockClient>, Failure> {
+    let mut servers = Vec::new();
+    for url in urls {
+        let info = url.as_str().into_connection_info()?;
+        let stream = TcpStream::connect(info.addr.to_string()).await?;
+        stream.set_nodelay(true)?;
+        let (server, driver) = MultiplexedConnection::new(&info.redis, stream).await?;
+        tokio::spawn(driver);
+        servers.push(server);
+    }
+    Ok(Box::new(RedisLock(servers)))
 }
 
 struct RedisLock(Vec<MultiplexedConnection>);
