@@ -1,8 +1,14 @@
-use std::{fs, thread};
+use std::{
+    fs,
+    io::{self, Read, Write},
+    net::TcpStream,
+    thread,
+    time::Instant,
+};
 
 use redlocks_tests::server::Server;
 
-use crate::Failure;
+use crate::{Failure, series::Series};
 
 /// Describes the machine, the server, the clients and the current load.
 pub(crate) fn describe(server: &Server) -> Result<String, Failure> {
@@ -37,6 +43,18 @@ pub(crate) fn describe(server: &Server) -> Result<String, Failure> {
     Ok(format!(
         "{cores} cores of {model}; {server}; {versions}; load before: {load}.{warning}"
     ))
+}
+
+/// Measures the round trips of `PING` to a server, in microseconds.
+pub(crate) fn round_trips(server: &Server) -> io::Result<Series> {
+    let mut stream = TcpStream::connect(("127.0.0.1", server.port()))?;
+    let ping = |_| {
+        let sent = Instant::now();
+        stream.write_all(b"PING\r\n")?;
+        stream.read_exact(&mut [0; b"+PONG\r\n".len()])?;
+        Ok(sent.elapsed().as_secs_f64() * 1e6)
+    };
+    (0..500).map(ping).collect()
 }
 
 /// The load average of the last minute.

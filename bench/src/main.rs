@@ -10,6 +10,8 @@ mod free_lock;
 mod hot_lock;
 mod load;
 mod machine;
+#[cfg(target_os = "linux")]
+mod network;
 mod pairs;
 mod postgres;
 mod report;
@@ -60,6 +62,10 @@ enum Benchmark {
         /// Another build of this program. Its redlocks clients are measured in the same rounds.
         #[arg(long, value_name = "PROGRAM")]
         other: Option<PathBuf>,
+        /// Delays all packets, so that a round trip takes 1 ms.
+        #[cfg(target_os = "linux")]
+        #[arg(long)]
+        network: bool,
     },
     /// The latency while one of five servers hangs or was killed.
     Faults,
@@ -97,9 +103,15 @@ fn run(
         settings,
     }: Cli,
 ) -> Result<(), Failure> {
+    #[cfg(target_os = "linux")]
+    if let Benchmark::Pairs { network: true, .. } = benchmark {
+        network::delay_packets()?;
+    }
     let _awake = settings.awake.then(Awake::start).transpose()?;
     let report = match benchmark {
-        Benchmark::Pairs { selection, other } => pairs::measure(&selection, other, &settings),
+        Benchmark::Pairs {
+            selection, other, ..
+        } => pairs::measure(&selection, other, &settings),
         Benchmark::Faults => faults::measure(&settings),
         Benchmark::HotLock => hot_lock::measure(&settings),
         Benchmark::Postgres => postgres::measure(&settings),

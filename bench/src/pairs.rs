@@ -48,6 +48,7 @@ pub(crate) fn measure(
         .and_then(|servers| servers.first())
         .ok_or("there is no server")?;
     let machine = machine::describe(first)?;
+    let round_trip = with_spread(&machine::round_trips(first)?);
     let mut cases = Vec::new();
     for servers in &servers {
         for &kind in &kinds {
@@ -86,7 +87,8 @@ pub(crate) fn measure(
 
     let threads = settings.threads;
     let introduction = format!(
-        "{machine} Threads of each client: {threads}. Rounds: {rounds}, and {} with one task.",
+        "{machine} Round trip without load: {round_trip} µs. Threads of each client: {threads}. \
+         Rounds: {rounds}, and {} with one task.",
         rounds * repetitions
     );
     let mut report = Report::new("Pairs without contention", &introduction);

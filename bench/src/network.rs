@@ -1,0 +1,119 @@
+//! A network with a round trip of 1 ms, on one machine.
+//!
+//! It delays IP packets, so acknowledgements are late too, and Nagle's algorithm waits for them as
+//! on a real network. A TCP proxy would acknowledge at once. Not every kernel has `netem`, so the
+//! packets pass through a TUN device.
+
+use std::{
+    env, fs,
+    num::NonZeroU64,
+    os::unix::process::CommandExt,
+    process::{Command, Stdio},
+    sync::{
+        Arc,
+        mpsc::{Receiver, Sender, channel},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use rustix::thread::set_current_timer_slack;
+use tun_rs::{DeviceBuilder, SyncDevice};
+
+use crate::Failure;
+
+/// Delays all packets that this process and its children send to 127.0.0.1.
+///
+/// Call this first, because it restarts the program in a new network namespace.
+pub(crate) fn delay_packets() -> Result<(), Failure> {
+    enter_namespace()?;
+    let device = DeviceBuilder::new().name(DEVICE).mtu(MTU).build_sync();
+    let input = Arc::new(device.map_err(|error| format!("cannot use /dev/net/tun: {error}"))?);
+    let output = Arc::clone(&input);
+    route_through_device()?;
+    let (sender, packets) = channel();
+    spawn(move || receive(&input, &sender));
+    spawn(move || deliver(&output, &packets));
+    Ok(())
+}
+
+fn enter_namespace() -> Result<(), Failure> {
+    // In a new namespace, even the loopback device is down.
+    if ip("link show up")?.is_empty() {
+        return Ok(());
+    }
+    let error = Command::new("unshare")
+        .args(["--map-root-user", "--net"])
+        .arg(env::current_exe()?)
+        .args(env::args_os().skip(1))
+        .exec();
+    Err(format!("cannot run `unshare`: {error}").into())
+}
+
+fn route_through_device() -> Result<(), Failure> {
+    // By default, only the loopback device may carry packets from and to 127.0.0.1.
+    for setting in ["route_localnet", "accept_local"] {
+        let path = format!("/proc/sys/net/ipv4/conf/{DEVICE}/{setting}");
+        fs::write(&path, "1").map_err(|error| format!("cannot write {path}: {error}"))?;
+    }
+    ip("link set lo up")?;
+    // The default queue could overflow in a burst.
+    ip(&format!("link set {DEVICE} up txqueuelen 10000"))?;
+    ip(&format!("route add 127.0.0.1 dev {DEVICE} src 127.0.0.1"))?;
+    // Rule 0 delivers local packets at once. Replace it with one for packets from the device.
+    ip(&format!("rule add priority 1 iif {DEVICE} table local"))?;
+    ip("rule delete priority 0")?;
+    Ok(())
+}
+
+/// Runs `ip`, and returns its output.
+fn ip(arguments: &str) -> Result<Vec<u8>, Failure> {
+    let output = Command::new("ip")
+        .args(arguments.split(' '))
+        .stderr(Stdio::inherit())
+        .output()
+        .map_err(|error| format!("cannot run `ip`: {error}"))?;
+    if !output.status.success() {
+        return Err(format!("`ip {arguments}` failed").into());
+    }
+    Ok(output.stdout)
+}
+
+fn spawn(work: impl FnOnce() -> Result<(), Failure> + Send + 'static) {
+    thread::spawn(|| {
+        if let Err(failure) = work() {
+            eprintln!("the network failed: {failure}");
+        }
+    });
+}
+
+struct Packet {
+    due: Instant,
+    bytes: Vec<u8>,
+}
+
+fn receive(device: &SyncDevice, packets: &Sender<Packet>) -> Result<(), Failure> {
+    let mut buffer = [0; MTU as usize];
+    loop {
+        let length = device.recv(&mut buffer)?;
+        packets.send(Packet {
+            due: Instant::now() + ROUND_TRIP / 2,
+            bytes: buffer[..length].to_vec(),
+        })?;
+    }
+}
+
+fn deliver(device: &SyncDevice, packets: &Receiver<Packet>) -> Result<(), Failure> {
+    // By default, Linux extends each sleep by up to 50 µs.
+    set_current_timer_slack(Some(NonZeroU64::MIN))?;
+    for Packet { due, bytes } in packets {
+        thread::sleep(due.saturating_duration_since(Instant::now()));
+        device.send(&bytes)?;
+    }
+    Ok(())
+}
+
+const ROUND_TRIP: Duration = Duration::from_millis(1);
+const DEVICE: &str = "delay";
+/// As on Ethernet. Nagle's algorithm holds back only packets that are not full.
+const MTU: u16 = 1500;
