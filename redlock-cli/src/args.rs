@@ -220,7 +220,8 @@ pub(crate) struct Run {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) wait: Option<Duration>,
     /// The part of the TTL that is reserved for stopping the command: the time between SIGTERM and
-    /// SIGKILL, and a margin. The default is 5s, or a third of the TTL if that is less
+    /// SIGKILL, and a margin. Background processes also have this long to finish after a normal
+    /// end. The default is 5s, or a third of the TTL if that is less
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) grace: Option<Duration>,
     /// Hold the lock at least this long. If the command ends earlier, `redlock` waits before it

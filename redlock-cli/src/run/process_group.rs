@@ -168,7 +168,7 @@ impl ProcessGroup {
         // They are orphans now, which the watchdog cannot find.
         #[cfg(target_os = "linux")]
         if let Some(watchdog) = &self.watchdog {
-            watchdog.watch_others(&self.descendants.outside(self.id));
+            watchdog.watch_processes(&self.descendants.search(self.id).all);
         }
         self.ends_before(runtime, deadline).await;
     }
@@ -300,7 +300,7 @@ impl ProcessGroup {
         } else {
             // Ctrl-Z has reached only one group. The others must not work without renewals.
             #[cfg(target_os = "linux")]
-            for process in self.descendants.outside(self.id) {
+            for process in self.descendants.search(self.id).outside {
                 process.signal(Signal::TSTP);
             }
             terminal.take_back();
@@ -327,20 +327,20 @@ impl ProcessGroup {
         }
         // Search first, so that processes that a signal handler starts do not get the signal.
         #[cfg(target_os = "linux")]
-        let others = if signal == Signal::KILL || STOP_SIGNALS.contains(&signal) {
+        let found = if signal == Signal::KILL || STOP_SIGNALS.contains(&signal) {
             self.descendants.record_sessions(self.id)
         } else {
-            self.descendants.outside(self.id)
+            self.descendants.search(self.id)
         };
         // The signal may end their parents, and then the watchdog could not find them.
         #[cfg(target_os = "linux")]
         if let Some(watchdog) = &self.watchdog {
-            watchdog.watch_others(&others);
+            watchdog.watch_processes(&found.all);
         }
         // This fails if the processes have ended since the last check.
         let _ = kill_process_group(self.id, signal);
         #[cfg(target_os = "linux")]
-        for process in others {
+        for process in found.outside {
             process.signal(signal);
         }
     }

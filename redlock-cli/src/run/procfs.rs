@@ -71,6 +71,24 @@ struct ProcessTable {
     is_complete: bool,
 }
 
+/// The running processes of a command.
+#[derive(Debug)]
+pub(super) struct Found {
+    pub(super) all: Vec<Identity>,
+    /// Those that a signal to the command's group does not reach.
+    pub(super) outside: Vec<Identity>,
+}
+
+impl Found {
+    fn new(running: &[Process], group: Pid) -> Self {
+        let outside = running.iter().filter(|p| p.group != group.as_raw_pid());
+        Self {
+            all: running.iter().map(|process| process.identity).collect(),
+            outside: outside.map(|process| process.identity).collect(),
+        }
+    }
+}
+
 impl Descendants {
     /// Call this just before the command is started.
     pub(super) fn from_now() -> Self {
@@ -86,8 +104,8 @@ impl Descendants {
     /// Adds the sessions whose parents still lead to the command, such as that of `su -c`. Call
     /// this before a signal ends these parents: afterwards, their children look like daemons.
     ///
-    /// Returns the same as [`Self::outside`], because a second search would delay the signal.
-    pub(super) fn record_sessions(&mut self, group: Pid) -> Vec<Identity> {
+    /// Returns the same as [`Self::search`], because a second search would delay the signal.
+    pub(super) fn record_sessions(&mut self, group: Pid) -> Found {
         let processes = ProcessTable::read().processes;
         loop {
             let running = self.running(&processes, group);
@@ -96,14 +114,14 @@ impl Descendants {
             let known = self.sessions.len();
             self.sessions.extend(children.map(|child| child.session));
             if self.sessions.len() == known {
-                return not_in_group(&running, group);
+                return Found::new(&running, group);
             }
         }
     }
 
-    /// The running processes of the command that have left its `group`.
-    pub(super) fn outside(&self, group: Pid) -> Vec<Identity> {
-        not_in_group(&self.running(&ProcessTable::read().processes, group), group)
+    /// The running processes of the command.
+    pub(super) fn search(&self, group: Pid) -> Found {
+        Found::new(&self.running(&ProcessTable::read().processes, group), group)
     }
 
     /// Whether only zombies are left of the command; `None` if that is unknown. May miss a process
@@ -209,14 +227,6 @@ impl Process {
     fn is_unchanged(self) -> bool {
         Self::read(self.identity.id).is_ok_and(|now| now == self)
     }
-}
-
-fn not_in_group(processes: &[Process], group: Pid) -> Vec<Identity> {
-    processes
-        .iter()
-        .filter(|process| process.group != group.as_raw_pid())
-        .map(|process| process.identity)
-        .collect()
 }
 
 /// Whether `/proc` may be mounted so that it hides processes of other users.

@@ -38,9 +38,9 @@ impl Watchdog {
         self.send(group.as_raw_pid());
     }
 
-    /// Sets the processes outside the group to kill, even if they have become orphans by then.
+    /// Sets processes to kill with their descendants, even if they have become orphans by then.
     #[cfg(target_os = "linux")]
-    pub(super) fn watch_others(&self, processes: &[Identity]) {
+    pub(super) fn watch_processes(&self, processes: &[Identity]) {
         let words: Vec<_> = processes.iter().map(Identity::to_string).collect();
         self.send(words.join(" "));
     }

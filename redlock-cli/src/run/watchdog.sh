@@ -1,5 +1,5 @@
 # Reads the id of the group, unless the command was never started. Then reads any number of lists
-# of processes in other groups, each as `id:start time`, and finally `done`.
+# of further processes, each as `id:start time`, and finally `done`.
 trap '' HUP INT QUIT TERM USR1 USR2 ALRM
 read -r group && [ "$group" != done ] || exit
 others=
@@ -34,15 +34,15 @@ walk() {
 # meanwhile: the kernel sends SIGHUP to a suspended group that becomes orphaned.
 found=
 walk "$group"
+for other in $others; do
+    exists "$other" && walk "$id"
+done
 kill -KILL "-$group"
 
 # The ids differ if there is no /proc, or if it belongs to another PID namespace.
 read_stat self
 [ "$id" = $$ ] || exit
 
-for other in $others; do
-    exists "$other" && walk "$id"
-done
 for process in $found; do
     exists "$process" && kill -KILL "-$id" "$id"
 done

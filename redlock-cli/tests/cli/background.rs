@@ -32,7 +32,7 @@ const GRACE: &str = "--grace=300s";
 fn the_lock_is_held_until_a_filter_has_written_the_end_of_the_log() {
     for (code, next_output) in [(0, ""), (3, "ran\n")] {
         let cli = TestCli::start();
-        let (mut running, input, _) = start(&cli, code);
+        let (mut running, input, _) = start(&cli, SCRIPT, code);
         running.signal(Signal::WINCH);
         assert_eq!(cli.run(&["run", "a", "--", "true"]).code, Some(75));
         drop(input);
@@ -46,7 +46,7 @@ fn the_lock_is_held_until_a_filter_has_written_the_end_of_the_log() {
 #[test]
 fn a_signal_to_stop_ends_the_wait_and_the_job_is_done() {
     let cli = TestCli::start();
-    let (mut running, _input, _) = start(&cli, 0);
+    let (mut running, _input, _) = start(&cli, SCRIPT, 0);
     running.signal(Signal::INT);
     assert_eq!(running.next_line(), "stopped");
     let (code, stderr) = running.wait();
@@ -59,7 +59,7 @@ fn a_signal_to_stop_ends_the_wait_and_the_job_is_done() {
 #[ignore = "slow"]
 fn a_loss_ends_the_wait_and_the_job_is_done() {
     let cli = TestCli::start();
-    let (mut running, _input, _) = start(&cli, 0);
+    let (mut running, _input, _) = start(&cli, SCRIPT, 0);
     for server in cli.servers.iter() {
         server.cmd::<()>(&["SET", "a", "another"]).unwrap();
     }
@@ -72,19 +72,31 @@ fn a_loss_ends_the_wait_and_the_job_is_done() {
 #[test]
 fn the_filter_ends_if_redlock_is_killed_during_the_wait() {
     let cli = TestCli::start();
-    let (running, _input, filter) = start(&cli, 0);
+    let (running, _input, filter) = start(&cli, SCRIPT, 0);
     running.signal(Signal::KILL);
     wait_until("the filter has ended", || {
         matches!(state(filter), None | Some('Z' | 'X'))
     });
 }
 
-/// Runs [`SCRIPT`] until `redlock` waits for the filter. Returns the filter's input and id, too.
-fn start(cli: &TestCli, code: i32) -> (RunningCommand, PipeWriter, Pid) {
+/// Like `su -c job &`: only an orphan in the command's group leads to the other session.
+#[test]
+fn the_session_of_a_background_process_ends_if_redlock_is_killed_during_the_wait() {
+    let cli = TestCli::start();
+    let script = r#"exec 3<&0; setsid --fork --wait sh -c "$FILTER" $$ &"#;
+    let (running, _input, worker) = start(&cli, script, 0);
+    running.signal(Signal::KILL);
+    wait_until("the worker has ended", || {
+        matches!(state(worker), None | Some('Z' | 'X'))
+    });
+}
+
+/// Runs a script until `redlock` waits for the filter. Returns the filter's input and id, too.
+fn start(cli: &TestCli, script: &str, code: i32) -> (RunningCommand, PipeWriter, Pid) {
     let (reader, input) = pipe().unwrap();
     let ttl = format!("--ttl={}s", TTL.as_secs());
     let mut command = cli.with_default_timeout(&["run", "a", "--once-per=1d", &ttl, GRACE]);
-    command.args(["--", "bash", "-c", SCRIPT, &code.to_string()]);
+    command.args(["--", "bash", "-c", script, &code.to_string()]);
     let mut running = RunningCommand::start(command.env("FILTER", FILTER).stdin(reader));
     let filter = Pid::from_raw(running.next_line().parse().unwrap()).unwrap();
     // A renewal shows that `redlock` has run since the script ended.
