@@ -1,10 +1,4 @@
-use std::{
-    fs,
-    io::{self, Read, Write},
-    net::TcpStream,
-    thread,
-    time::Instant,
-};
+use std::{fs, thread, time::Instant};
 
 use redlocks_tests::server::Server;
 
@@ -46,12 +40,11 @@ pub(crate) fn describe(server: &Server) -> Result<String, Failure> {
 }
 
 /// Measures the round trips of `PING` to a server, in microseconds.
-pub(crate) fn round_trips(server: &Server) -> io::Result<Series> {
-    let mut stream = TcpStream::connect(("127.0.0.1", server.port()))?;
+pub(crate) fn round_trips(server: &Server) -> redis::RedisResult<Series> {
+    let mut connection = redis::Client::open(server.url())?.get_connection()?;
     let ping = |_| {
         let sent = Instant::now();
-        stream.write_all(b"PING\r\n")?;
-        stream.read_exact(&mut [0; b"+PONG\r\n".len()])?;
+        redis::cmd("PING").exec(&mut connection)?;
         Ok(sent.elapsed().as_secs_f64() * 1e6)
     };
     (0..500).map(ping).collect()
