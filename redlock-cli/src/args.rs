@@ -179,8 +179,8 @@ pub(crate) struct Extend {
 /// The command starts when the lock is held, in its own process group, and the lock is renewed
 /// while it runs. The signals HUP, INT, QUIT, TERM, USR1, USR2, ALRM, WINCH, TSTP and CONT are
 /// passed on to the group. If the lock is lost, the group gets SIGTERM, and SIGKILL before the lock
-/// expires on the nodes. After a normal end, background processes in the group have the grace to
-/// finish. They are then stopped in the same way, before the lock is released.
+/// expires on the nodes. After a normal end, background processes in the group may run for the
+/// time of --grace. They are then stopped in the same way, before the lock is released.
 /// If `redlock` itself is killed, the group gets SIGKILL at once.
 ///
 /// On Linux, the same applies to descendants in other process groups, such as `timeout`. Those in

@@ -300,7 +300,7 @@ impl RunCommand<'_> {
                 biased;
                 reason = guard.lost() => return Some(reason),
                 signal = self.signals.next() => {
-                    // This is no `stop_signal`, because the command has ended by itself.
+                    // Leave `stop_signal` unset, because the command has ended by itself.
                     if STOP_SIGNALS.map(Signal::as_raw).contains(&signal) {
                         return None;
                     }
