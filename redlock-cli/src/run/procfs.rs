@@ -41,8 +41,7 @@ pub(super) struct Descendants {
     /// The recorded sessions. They only select among descendants, so an unrelated session that
     /// reuses an id gets no signal.
     sessions: HashSet<i32>,
-    /// The process that was found alive last time. It is checked first, because reading all
-    /// processes is slow.
+    /// The process that was found alive last time. It is checked first, to save a search.
     alive: Option<Process>,
 }
 
@@ -63,7 +62,7 @@ struct Process {
     is_zombie: bool,
 }
 
-/// The processes of this machine.
+/// This process and its descendants. If `/proc` cannot list them, all processes of the machine.
 #[derive(Debug, Default)]
 struct ProcessTable {
     processes: Vec<Process>,
@@ -190,15 +189,59 @@ impl ProcessTable {
             processes: Vec::new(),
             is_complete: !may_hide_processes(),
         };
-        for id in entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()) {
-            match Process::read(id).map_err(|error| Errno::from_io_error(&error)) {
-                Ok(process) => table.processes.push(process),
-                // The process has ended in the meantime.
-                Err(Some(Errno::NOENT | Errno::SRCH)) => {}
-                Err(_) => table.is_complete = false,
+        // Reading thousands of unrelated processes can delay a signal until the lock has expired.
+        if table.is_complete && Path::new("/proc/thread-self/children").exists() {
+            table.add_tree(getpid().as_raw_pid(), &mut HashSet::new());
+        } else {
+            for id in entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()) {
+                table.add(id);
             }
         }
         table
+    }
+
+    /// Adds a process, and those of its descendants that are not in `seen`.
+    fn add_tree(&mut self, id: i32, seen: &mut HashSet<i32>) {
+        self.add(id);
+        // List the children again after reading them. If one has exited meanwhile, the kernel may
+        // have skipped its sibling, and this process may have adopted its children.
+        for _ in 0..MAX_LISTINGS {
+            let mut children = self.children(id);
+            children.retain(|child| seen.insert(*child));
+            if children.is_empty() {
+                break;
+            }
+            for child in children {
+                self.add_tree(child, seen);
+            }
+        }
+    }
+
+    fn add(&mut self, id: i32) {
+        if let Some(process) = self.check(Process::read(id)) {
+            self.processes.push(process);
+        }
+    }
+
+    /// The children of all threads of a process.
+    fn children(&mut self, id: i32) -> Vec<i32> {
+        let mut children = Vec::new();
+        let threads = self.check(fs::read_dir(format!("/proc/{id}/task")));
+        for thread in threads.into_iter().flatten() {
+            let list = thread.and_then(|thread| fs::read_to_string(thread.path().join("children")));
+            let list = self.check(list).unwrap_or_default();
+            children.extend(list.split(' ').filter_map(|id| id.parse::<i32>().ok()));
+        }
+        children
+    }
+
+    /// Marks the table as incomplete if a read has failed, unless its process has ended.
+    fn check<T>(&mut self, read: io::Result<T>) -> Option<T> {
+        match read.as_ref().map_err(Errno::from_io_error) {
+            Ok(_) | Err(Some(Errno::NOENT | Errno::SRCH)) => {}
+            Err(_) => self.is_complete = false,
+        }
+        read.ok()
     }
 }
 
@@ -234,6 +277,9 @@ fn may_hide_processes() -> bool {
     fs::read_to_string("/proc/self/mountinfo").map_or(true, |mounts| mounts.contains("hidepid="))
 }
 
+/// Ends the search below a process that keeps starting children.
+const MAX_LISTINGS: usize = 4;
+
 /// Indexes of fields, counted from the one after the name.
 const PARENT: usize = 1;
 const GROUP: usize = 2;
@@ -243,6 +289,11 @@ const STARTED: usize = 19;
 
 #[cfg(test)]
 mod tests {
+    use std::{
+        process::{Command, Stdio},
+        thread,
+    };
+
     use tokio::signal::unix::{SignalKind, signal};
 
     use super::*;
@@ -327,6 +378,23 @@ mod tests {
         assert!(this.is_unchanged() && !this.is_zombie);
     }
 
+    #[test]
+    fn the_table_has_the_children_of_other_threads() {
+        let other = thread::spawn(|| {
+            let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+            let is_listed = is_in_table(Pid::from_child(&child));
+            child.wait().unwrap();
+            is_listed
+        });
+        assert!(other.join().unwrap());
+    }
+
+    #[test]
+    fn unrelated_processes_are_read_only_if_descendants_cannot_be_listed() {
+        let can_list = Path::new("/proc/thread-self/children").exists() && !may_hide_processes();
+        assert_eq!(is_in_table(rustix::process::getppid().unwrap()), !can_list);
+    }
+
     #[tokio::test]
     async fn a_process_that_has_reused_an_id_gets_no_signal() {
         let mut received = signal(SignalKind::from_raw(Signal::URG.as_raw())).unwrap();
@@ -336,5 +404,10 @@ mod tests {
         Identity { started, ..this }.signal(Signal::KILL);
         this.signal(Signal::URG);
         assert_eq!(received.recv().await, Some(()));
+    }
+
+    fn is_in_table(id: Pid) -> bool {
+        let processes = ProcessTable::read().processes;
+        processes.iter().any(|p| p.identity.id == id.as_raw_pid())
     }
 }
