@@ -37,7 +37,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // axum has not waited for the tasks of clients that have hung up.
     tasks.close();
     tasks.wait().await;
-    redlock.flush().await;
+    redlock.flush(Duration::from_secs(2)).await;
     Ok(())
 }
 

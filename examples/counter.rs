@@ -34,6 +34,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         worker.await?.map_err(|error| error.to_string())?;
     }
     println!("{tasks} tasks have incremented the counter {times} times each");
-    redlock.flush().await;
+    redlock.flush(Duration::from_secs(2)).await;
     Ok(())
 }

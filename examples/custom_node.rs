@@ -169,7 +169,7 @@ async fn main() -> Result<(), BoxError> {
     guard.release().await;
 
     // The slowest node may still be writing to its file.
-    redlock.flush().await;
+    redlock.flush(Duration::from_secs(2)).await;
     // The files are still open, so some systems refuse to remove them.
     let _ = fs::remove_dir_all(folder);
     Ok(())

@@ -62,7 +62,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     redlock.lock("report:daily").try_run(work).await?;
     print!("{}", prometheus.render());
     report.release().await;
-    redlock.flush().await;
+    redlock.flush(Duration::from_secs(2)).await;
     Ok(())
 }
 

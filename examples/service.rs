@@ -25,7 +25,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         report_every_second(&redlock, shutdown.clone()).map(Ok),
         render_videos(&redlock, shutdown).map(Ok),
     )?;
-    redlock.flush().await;
+    redlock.flush(Duration::from_secs(2)).await;
     println!("stopped");
     Ok(())
 }

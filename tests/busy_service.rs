@@ -24,6 +24,7 @@ use redlocks::{
     redis_rs::RedisNode,
 };
 use redlocks_tests::{
+    FLUSH_LIMIT,
     postgres::Postgres,
     server::{Cluster, Server, Servers},
 };
@@ -197,8 +198,8 @@ async fn run(
         () = short_locks => {}
         () = events => {}
     }
-    service.flush().await;
-    other.flush().await;
+    assert!(service.flush(FLUSH_LIMIT).await);
+    assert!(other.flush(FLUSH_LIMIT).await);
     let left: Vec<_> = other.list("").unwrap().try_collect().await.unwrap();
     let mut locks = left.iter().filter(|lock| lock.token().is_some());
     let lock = locks.find(|lock| !lock.resource().is_mark());

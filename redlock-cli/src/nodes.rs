@@ -123,7 +123,7 @@ pub(crate) fn connect_timeout(timeout: Duration) -> Duration {
 /// Waits for nodes that are slower than the majority, but no longer than [`TIME_FOR_SLOW_NODES`].
 pub(crate) async fn wait_for_slow_nodes(redlock: &Redlock) {
     // The result is already known, so a node that hangs must not delay it. Its keys expire.
-    let _ = tokio::time::timeout(TIME_FOR_SLOW_NODES, redlock.flush()).await;
+    redlock.flush(TIME_FOR_SLOW_NODES).await;
 }
 
 /// Returns the URLs from `--node`, or from `REDLOCK_NODES` if the option is missing.

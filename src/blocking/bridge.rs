@@ -99,7 +99,9 @@ impl Drop for Bridge {
             mem::forget(redlock);
             return;
         }
-        self.wait_at_most(async move { redlock.flush().await });
+        self.wait_at_most(async move {
+            redlock.flush(DROP_TIMEOUT).await;
+        });
     }
 }
 
@@ -190,7 +192,7 @@ mod tests {
         drop(listing);
         drop(child);
         // Waits for releases, if there were any.
-        runtime.block_on(original.flush());
+        assert!(runtime.block_on(original.flush(LONG)));
         assert_eq!(count_keys(&nodes), 9, "the parent still holds its locks");
     }
 
@@ -207,7 +209,7 @@ mod tests {
             Ok::<_, Infallible>("value".to_owned())
         });
         assert!(matches!(result, Err(ComputeError::Lock(error)) if is_fork(&error)));
-        redlock.bridge.runtime.block_on(original.flush());
+        assert!(redlock.bridge.runtime.block_on(original.flush(LONG)));
         assert_eq!(count_keys(&nodes), 3, "the parent still holds its lock");
     }
 }

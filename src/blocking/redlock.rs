@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use redlock_core::{Error, IntoName, Lease, Quorum, RedlockBuilder, Release, Report, Resource};
-use tokio::time::timeout;
 
 use super::{Guard, Lock, bridge::Bridge};
 
@@ -151,8 +150,7 @@ impl Redlock {
     ///
     /// A [refusal to wait](super#refusals-to-wait).
     pub fn flush(&self, limit: Duration) -> Result<bool, Error> {
-        self.bridge
-            .wait(async { timeout(limit, self.bridge.redlock.flush()).await.is_ok() })
+        self.bridge.wait(self.bridge.redlock.flush(limit))
     }
 }
 

@@ -9,6 +9,7 @@ use redlocks::{
     Lease, Redlock, blocking,
     node::{Resource, Token, Ttl},
 };
+use redlocks_tests::FLUSH_LIMIT;
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -19,7 +20,7 @@ async fn abandon_locks(redlock: &Redlock, numbers: Range<u32>) {
         drop(lock.clone().fenced().await.unwrap().into_lease());
         lock.timeout(10 * MS).await.unwrap_err();
     }
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
 }
 
 /// The clock stands still, so it cannot make the later token larger.

@@ -16,6 +16,7 @@ use redlocks::{
     node::{Capability, Resource, Token, Ttl},
     observe::{MetricsObserver, Observer},
 };
+use redlocks_tests::FLUSH_LIMIT;
 use tokio::time::sleep;
 
 use crate::documented_metrics::{METRICS, Metric};
@@ -61,7 +62,7 @@ async fn scenario(observer: Arc<dyn Observer>) {
     lock.try_acquire().await.unwrap_err();
     nodes[0].restart();
     nodes[1].restart();
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     let election = redlock.leader("job:42");
     election
         .run_with_shutdown(sleep(MS), async |term| term.shutdown().await)
@@ -70,7 +71,7 @@ async fn scenario(observer: Arc<dyn Observer>) {
     let job = redlock.once("job:42", 1, 1_000 * MS);
     job.run(async |_| ()).await.unwrap();
     job.run(async |_| ()).await.unwrap();
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
 }
 
 /// Everything that was recorded for one metric.

@@ -8,6 +8,7 @@ use redlocks::{
     node::{Resource, Token},
     runtime::{Runtime, TokioRuntime},
 };
+use redlocks_tests::FLUSH_LIMIT;
 
 /// The nodes `a`, `b`, `c` …, and the seeded generator that their clients share.
 pub(crate) struct Nodes(pub(crate) Vec<Arc<FaultyNode<MemoryNode>>>, Arc<SimRandom>);
@@ -62,7 +63,7 @@ impl Nodes {
     /// Waits for the clean-up, and checks that it removed all keys before they could expire.
     pub(crate) async fn assert_clean(&self, redlock: &Redlock) {
         let before = TokioRuntime::new().now();
-        redlock.flush().await;
+        assert!(redlock.flush(FLUSH_LIMIT).await);
         let took = TokioRuntime::new().now().since(before);
         assert!(
             took < 900 * MS,

@@ -11,7 +11,7 @@ use redlocks::{
     node::{Capability, Resource},
     runtime::TokioRuntime,
 };
-use redlocks_tests::secrets::Transcript;
+use redlocks_tests::{FLUSH_LIMIT, secrets::Transcript};
 use tokio::time::{advance, sleep, timeout};
 use tracing::subscriber::DefaultGuard;
 
@@ -222,7 +222,7 @@ async fn errors_of_fencing_and_settings_show_no_token() {
     assert!(matches!(invalid, Err(Error::Config(_))));
     setup.transcript.result(&invalid);
     guard.release().await;
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
 
     for node in &setup.nodes {
         node.inner().forget_counter(&Resource::new("r").unwrap());

@@ -15,7 +15,7 @@ use redlocks::{
     runtime::TokioRuntime,
 };
 use redlocks_tests::{
-    Adapter,
+    Adapter, FLUSH_LIMIT,
     postgres::Postgres,
     server::{Cluster, Direction, Flow, Proxy, Sentinel, Server, Servers},
     store::Store,
@@ -164,7 +164,7 @@ async fn a_key_that_the_thread_restores_does_not_outlive_the_release() {
     let proxy = Proxy::start(&servers[2]).unwrap();
     let redlock = redlocks::open([servers[0].url(), servers[1].url(), proxy.url()]).unwrap();
     let guard = redlock.lock("restored").await.unwrap();
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     servers[2].cmd::<()>(&["DEL", "restored"]).unwrap();
     // The release gets a new connection, which overtakes that of the thread.
     proxy.cut();
@@ -181,7 +181,7 @@ async fn a_key_that_the_thread_restores_does_not_outlive_the_release() {
         servers[2].calls("set").unwrap() > sets
     })
     .await;
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     assert_eq!(servers[2].keys().unwrap(), [""; 0]);
 }
 

@@ -10,6 +10,7 @@ use redlocks::{
 };
 use redlocks_examples::other_postgres_client::Deadpool;
 use redlocks_tests::{
+    FLUSH_LIMIT,
     postgres::{Postgres, PostgresOptions},
     secrets::Transcript,
     server::{Direction, Flow},
@@ -212,7 +213,7 @@ async fn errors_and_events_show_no_password_and_no_token() {
         let builder = builder().node(open(url)).observer(transcript.clone());
         let redlock = builder.build().unwrap();
         transcript.result(&redlock.lock(name).try_acquire().await);
-        redlock.flush().await;
+        assert!(redlock.flush(FLUSH_LIMIT).await);
     };
     let role = "CREATE ROLE app SUPERUSER LOGIN PASSWORD 'right-secret'";
     server.sql(role).unwrap();

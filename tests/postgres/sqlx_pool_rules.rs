@@ -4,6 +4,7 @@ use futures::StreamExt;
 use redlock_testkit::NodeExt;
 use redlocks::{Error, Redlock, node::Vote};
 use redlocks_tests::{
+    FLUSH_LIMIT,
     postgres::Postgres,
     server::{Direction, Flow},
 };
@@ -147,7 +148,7 @@ async fn a_job_is_marked_after_its_pool_was_closed() {
         proxy.set(Direction::Replies, Flow::Delay(150 * MS));
     };
     assert_eq!(locks.once("job", 1, HOUR).run(job).await.unwrap(), Some(()));
-    locks.flush().await;
+    assert!(locks.flush(FLUSH_LIMIT).await);
     let other = redlock(&server.url());
     assert!(other.once("job", 1, HOUR).is_done().await.unwrap());
     assert!(!other.is_locked("job").await.unwrap());

@@ -10,6 +10,7 @@ use redlocks::{
     redis_rs::RedisNode,
 };
 use redlocks_tests::{
+    FLUSH_LIMIT,
     adapter::patient,
     postgres::Postgres,
     server::{Options, Server, Servers},
@@ -152,7 +153,7 @@ async fn a_running_fleet_moves_from_redis_to_postgres() {
                 instance.running.set(Some(version));
                 instance.holds.set(instance.holds.get() + 1);
             }
-            redlock.flush().await;
+            assert!(redlock.flush(FLUSH_LIMIT).await);
         }
     };
     let everyone_holds_again = async || {

@@ -10,6 +10,7 @@ use std::{
 
 use futures::future::join_all;
 use redlocks::{Redlock, recipes::Term, redis_rs::RedisNode};
+use redlocks_tests::FLUSH_LIMIT;
 use tokio::time::sleep;
 
 #[tokio::main(flavor = "current_thread")]
@@ -67,7 +68,7 @@ async fn hold_permits(redlock: &Redlock, average: Duration) -> Result<(), Box<dy
         }
     };
     join_all((0..8).map(task)).await;
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     Ok(())
 }
 

@@ -8,6 +8,7 @@ use futures::{
 };
 use redlock_core::{Error, Guard, Moment, Redlock, Renewal, Retry};
 use redlock_testkit::{MemoryNode, Network, SimClient, SimCluster, SimRandom, SimRuntime};
+use redlocks_tests::FLUSH_LIMIT;
 
 use crate::harness::{Checks, Kind, Recorder, Scenario, index, seed_count};
 
@@ -71,7 +72,8 @@ pub(crate) fn run(recorder: &Recorder, persistence: Persistence) {
         }
     }
     sim.block_on(join_all(tasks));
-    sim.block_on(join_all(redlocks.iter().map(Redlock::flush)));
+    let flushes = redlocks.iter().map(|redlock| redlock.flush(FLUSH_LIMIT));
+    assert!(!sim.block_on(join_all(flushes)).contains(&false));
     let left: usize = cluster.nodes().iter().map(|node| node.keys().len()).sum();
     // A node without its data can answer a release with "not held" before a delayed acquire sets
     // the key.

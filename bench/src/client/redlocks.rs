@@ -59,7 +59,7 @@ impl LockClient for Redlock {
     }
 
     async fn flush(&self) {
-        Self::flush(self).await;
+        Self::flush(self, TIMEOUT).await;
     }
 }
 

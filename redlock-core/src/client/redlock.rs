@@ -1,5 +1,7 @@
 use std::{any::Any, sync::Arc, time::Duration};
 
+use futures::{FutureExt, select_biased};
+
 use super::{lock::Lock, shared::Client};
 use crate::{
     fanout::{LockId, check_fence},
@@ -180,19 +182,32 @@ impl Redlock {
         self.client.nodes.quorum
     }
 
-    /// Waits until the releases and clean-ups that are running in the background have ended.
+    /// Waits for the releases and clean-ups that are running in the background, at most for
+    /// `limit`. Returns whether all of them have ended.
     ///
-    /// Use a timeout. If a node hangs, this waits until the keys there have expired. Locks with a
-    /// [minimum hold time](Lock::hold_at_least) are waited for as well. So are lost locks, until
-    /// their validity and grace period have passed.
+    /// Healthy nodes need a round trip. These take longer, and usually use up the limit:
+    ///
+    /// * A release on a node that hangs is repeated until the key there has expired.
+    /// * A lock with a [minimum hold time](Lock::hold_at_least) is released at the end of that time.
+    /// * A lost lock is released when its validity and grace period have passed.
+    ///
+    /// After the limit, they continue in the background. If the program ends first, their keys can
+    /// stay until they expire.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future changes nothing.
-    pub async fn flush(&self) {
-        self.client.nodes.background.flush().await;
-        if let Some(backup) = &self.client.locks.backup {
-            backup.nodes.background.flush().await;
+    pub async fn flush(&self, limit: Duration) -> bool {
+        let Client { nodes, locks, .. } = &*self.client;
+        let jobs = async {
+            nodes.background.flush().await;
+            if let Some(backup) = &locks.backup {
+                backup.nodes.background.flush().await;
+            }
+        };
+        select_biased! {
+            () = jobs.fuse() => true,
+            () = nodes.timer(nodes.now().after(limit)).fuse() => false,
         }
     }
 }

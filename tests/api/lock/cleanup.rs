@@ -15,6 +15,7 @@ use crate::support::{MS, Nodes, SECOND};
 use futures::FutureExt;
 use redlock_testkit::{Fault, MemoryNode, RequestKind};
 use redlocks::ReleaseOutcome;
+use redlocks_tests::FLUSH_LIMIT;
 use tokio::time::{Instant, sleep};
 
 #[tokio::test(start_paused = true)]
@@ -26,7 +27,7 @@ async fn an_unreachable_node_is_not_released() {
     let release = redlock.lock("r").await.unwrap().release().await;
     assert!(release.is_released());
     drop(redlock.lock("r").await.unwrap());
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     assert_eq!(start.elapsed(), Duration::ZERO);
     assert_eq!(nodes.memory(2).calls().total(), 0);
 }
@@ -164,7 +165,7 @@ async fn a_call_that_never_returns_is_abandoned() {
     let guard = redlock.lock("r").await.unwrap();
     guard.release().await;
     let start = Instant::now();
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     assert!(start.elapsed() < 3 * SECOND, "{:?}", start.elapsed());
     assert_eq!(
         nodes.memory(2).calls().release,
@@ -172,6 +173,38 @@ async fn a_call_that_never_returns_is_abandoned() {
         "there must be one more release before the call is abandoned"
     );
     assert_eq!(nodes.count_keys(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn flush_ends_at_its_limit_during_a_minimum_hold() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.builder().build().unwrap();
+    let hour = 3600 * SECOND;
+    let lock = redlock.lock("r").ttl(hour).hold_at_least(hour);
+    assert_eq!(lock.try_run(async |_| ()).await.unwrap(), Some(()));
+    let start = Instant::now();
+
+    assert!(!redlock.flush(2 * SECOND).await);
+    assert_eq!(start.elapsed(), 2 * SECOND);
+    assert_eq!(nodes.count_keys(), 3);
+
+    assert!(redlock.flush(Duration::MAX).await);
+    assert!(start.elapsed() >= hour - SECOND);
+    assert!(redlock.flush(Duration::ZERO).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn flush_ends_at_its_limit_while_a_node_hangs() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.builder().build().unwrap();
+    let guard = redlock.lock("r").await.unwrap();
+    nodes.0[2].rule(|_, _| Fault::Hang);
+    drop(guard);
+    let start = Instant::now();
+
+    assert!(!redlock.flush(2 * SECOND).await);
+    assert_eq!(start.elapsed(), 2 * SECOND);
+    assert_eq!(nodes.count_keys(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -193,7 +226,7 @@ async fn flush_does_not_wait_for_later_locks() {
         sleep(25 * MS).await;
         redlock.lock("r").await.unwrap().release().await;
         let start = Instant::now();
-        redlock.flush().await;
+        assert!(redlock.flush(FLUSH_LIMIT).await);
         start.elapsed()
     };
     let took = tokio::select! {
@@ -219,7 +252,7 @@ async fn a_waker_called_by_the_clean_up_may_use_the_redlock() {
     let guard = redlock.lock("later").await.unwrap();
     let waker = Waker::from(Arc::new(DropGuard(std::sync::Mutex::new(Some(guard)))));
     drop(redlock.lock("r").await.unwrap());
-    let mut settled = Box::pin(redlock.flush());
+    let mut settled = Box::pin(redlock.flush(FLUSH_LIMIT));
     assert!(
         settled
             .as_mut()
@@ -227,7 +260,7 @@ async fn a_waker_called_by_the_clean_up_may_use_the_redlock() {
             .is_pending()
     );
     sleep(MS).await;
-    assert!(settled.now_or_never().is_some());
+    assert_eq!(settled.now_or_never(), Some(true));
     nodes.assert_clean(&redlock).await;
 }
 

@@ -11,6 +11,7 @@ use redlocks::{
     runtime::{Random, RandomError},
     settings::Drift,
 };
+use redlocks_tests::FLUSH_LIMIT;
 
 fn assert_message(error: &Error, message: &str) {
     assert!(matches!(error, Error::Config(_)), "{error}");
@@ -139,7 +140,7 @@ async fn a_server_with_two_names_is_rejected_and_keeps_no_key() {
     let message = "nodes a and alias are the same server, each node must be independent";
     assert!(matches!(error, Error::Config(_)));
     assert_eq!(error.to_string(), message);
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     assert!(a.keys().is_empty() && b.keys().is_empty());
 }
 
@@ -191,7 +192,7 @@ async fn a_duplicate_server_does_not_release_a_lease() {
     assert!(matches!(error, Error::Config(_)), "{error}");
     let error = duplicate.adopt(&lease).await.unwrap_err();
     assert!(matches!(error, Error::Config(_)), "{error}");
-    duplicate.flush().await;
+    assert!(duplicate.flush(FLUSH_LIMIT).await);
     assert!(correct.adopt(&lease).await.unwrap().is_valid());
 }
 

@@ -11,6 +11,7 @@ use redlocks::{
     node::{Delivery, FailureKind},
     observe::Observer,
 };
+use redlocks_tests::FLUSH_LIMIT;
 use tokio::time::{Instant, sleep};
 
 use super::event_log::EventLog;
@@ -42,7 +43,7 @@ async fn events_contain_all_resources() {
         .unwrap()
         .release()
         .await;
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     let events = log.shown();
     assert_eq!(events.len(), 5, "{events:?}");
     for event in events {
@@ -56,7 +57,7 @@ async fn events_contain_all_resources() {
 async fn a_lock_rejected_for_a_duplicate_server_is_not_reported_as_acquired() {
     let (redlock, log) = observed(super::config_errors::with_alias());
     redlock.lock("r").await.unwrap_err();
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     assert_eq!(
         log.read(),
         ["attempted 1 granted", "gave up unusable after 1 in 0ns"]
@@ -74,7 +75,7 @@ async fn a_lock_rejected_for_its_fence_is_not_reported_as_acquired() {
     let nodes = Nodes::new(3);
     let (redlock, log) = observed(nodes.builder());
     redlock.lock("r").fenced().await.unwrap().release().await;
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     log.read();
     for node in 0..3 {
         nodes.memory(node).forget_counter(&"r".try_into().unwrap());
@@ -86,7 +87,7 @@ async fn a_lock_rejected_for_its_fence_is_not_reported_as_acquired() {
         .retry(Retry::none())
         .await
         .unwrap_err();
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     let events = log.read();
     assert!(
         events
@@ -107,7 +108,7 @@ async fn nodes_that_fail_an_admin_request_are_reported() {
     let (redlock, log) = observed(nodes.builder());
     let holder = nodes.redlock();
     let guard = holder.lock("order:1").await.unwrap();
-    holder.flush().await;
+    assert!(holder.flush(FLUSH_LIMIT).await);
     let failed = ["failed b Unreachable", "failed c TimedOut"].map(str::to_owned);
     let events = || log.read().into_iter().collect::<BTreeSet<_>>();
 

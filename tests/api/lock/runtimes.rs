@@ -18,6 +18,7 @@ use redlocks::{
     node::{Resource, Token, Ttl},
     runtime::{Moment, NoRuntime, Runtime, TokioRuntime},
 };
+use redlocks_tests::FLUSH_LIMIT;
 use tokio::{
     task::yield_now,
     time::{Instant, timeout},
@@ -60,7 +61,7 @@ impl TwoRuntimes {
             }
             let redlock = builder.renewal(Renewal::off()).build().unwrap();
             redlock.lock("first").await.unwrap().release().await;
-            redlock.flush().await;
+            assert!(redlock.flush(FLUSH_LIMIT).await);
             (nodes, redlock)
         });
         Self {
@@ -95,7 +96,7 @@ impl TwoRuntimes {
             yield_now().await;
             drop(unblock);
             let start = Instant::now();
-            redlock.flush().await;
+            assert!(redlock.flush(FLUSH_LIMIT).await);
             assert!(start.elapsed() < 900 * MS, "the keys may have expired");
         });
         let has_key = |node: &MemoryNode| node.keys().iter().any(|key| key.token != other_client());
@@ -275,7 +276,7 @@ fn the_last_release_waits_100_ms_for_slow_nodes() {
         let builder = Redlock::builder().nodes(nodes[..2].to_vec()).node(slow);
         let redlock = builder.ttl(600 * SECOND).runtime(exit).build().unwrap();
         let guard = tokio.block_on(redlock.lock("r").into_future()).unwrap();
-        tokio.block_on(redlock.flush());
+        assert!(tokio.block_on(redlock.flush(FLUSH_LIMIT)));
         drop(tokio);
         drop(guard);
         assert!(ended.recv().unwrap());

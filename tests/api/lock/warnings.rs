@@ -8,6 +8,7 @@ use redlocks::{
     observe::{Observer, Warning},
     settings::RestartPolicy,
 };
+use redlocks_tests::FLUSH_LIMIT;
 use tokio::time::sleep;
 
 use crate::support::{MS, Nodes, SECOND};
@@ -43,7 +44,7 @@ fn observed(nodes: &Nodes) -> (Redlock, Arc<WarningLog>) {
 
 async fn lock(redlock: &Redlock) {
     redlock.lock("r").await.unwrap().release().await;
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
 }
 
 #[tokio::test(start_paused = true)]

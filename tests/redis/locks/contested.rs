@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use redlocks::{ReleaseOutcome, Renewal};
-use redlocks_tests::server::{Server, Servers};
+use redlocks_tests::{
+    FLUSH_LIMIT,
+    server::{Server, Servers},
+};
 use tokio::time::sleep;
 
 use super::{
@@ -42,7 +45,7 @@ async fn survives_the_death_of(victim: usize) {
             .unwrap()
     };
     wait_until("the other client waits", || servers.iter().all(has_waiter)).await;
-    holder.flush().await;
+    assert!(holder.flush(FLUSH_LIMIT).await);
     servers[2].cmd::<()>(&["DEL", "r"]).unwrap();
 
     second_after_grant.await;
@@ -63,7 +66,7 @@ async fn a_server_that_resumes_and_refuses_an_old_extension_does_not_end_the_loc
     let mut guard = redlock.lock("r").await.unwrap();
     let has_key = |server: &Server| server.cmd::<bool>(&["EXISTS", "r"]).unwrap();
     wait_until("all servers have the key", || servers.iter().all(has_key)).await;
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     servers[2].cmd::<()>(&["DEL", "r"]).unwrap();
 
     // The key of the first server expires while it hangs.
@@ -74,7 +77,7 @@ async fn a_server_that_resumes_and_refuses_an_old_extension_does_not_end_the_loc
     guard.extend(10 * LONG).await.unwrap();
 
     servers[0].cont();
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     guard.check().unwrap();
     assert!(servers.iter().all(has_key));
 }

@@ -10,6 +10,7 @@ use std::{
 
 use redlocks::{Redlock, node::Resource, runtime::TokioRuntime};
 use redlocks_tests::{
+    FLUSH_LIMIT,
     history::{History, Outcome, Update},
     server::{Options, Servers},
 };
@@ -48,7 +49,7 @@ async fn increment_repeatedly(
         }
         guard.release().await;
     }
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
 }
 
 also_with_mixed_libraries!(

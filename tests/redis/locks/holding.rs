@@ -10,7 +10,10 @@ use std::{
 
 use futures::future::join_all;
 use redlocks::{Error, Guard, LossReason, Renewal};
-use redlocks_tests::server::{Server, Servers};
+use redlocks_tests::{
+    FLUSH_LIMIT,
+    server::{Server, Servers},
+};
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
@@ -81,7 +84,7 @@ async fn a_lock_is_renewed_while_a_minority_hangs(libraries: Libraries) {
     wait_for_renewals(&guard, 5).await;
     servers[1].cont();
     assert!(guard.release().await.is_released());
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     assert_eq!(count_keys(&servers), 0);
 }
 
@@ -136,7 +139,7 @@ async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
     assert_eq!(lost, 0);
 
     drop((guards, warm));
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     assert_eq!(count_keys(&servers), 0);
 }
 
@@ -200,7 +203,7 @@ async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace(libraries: Lib
             refused => assert!(!is_free, "{refused:?}"),
         }
         // Wait for the clean-up, or keys from this attempt could block the next one.
-        redlock.flush().await;
+        assert!(redlock.flush(FLUSH_LIMIT).await);
     }
     let free = killed.elapsed();
     assert!(

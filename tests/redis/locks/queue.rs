@@ -5,6 +5,7 @@ use redlocks::{
     redis_rs::{RedisNode, redis},
 };
 use redlocks_tests::{
+    FLUSH_LIMIT,
     busy_lock::is_served_beside,
     server::{Server, Servers},
 };
@@ -27,7 +28,7 @@ async fn processes_get_the_lock_in_the_order_in_which_they_joined() {
             let guard = process.lock("r").fenced().await.unwrap();
             let fence = guard.fence();
             guard.release().await;
-            process.flush().await;
+            assert!(process.flush(FLUSH_LIMIT).await);
             fence
         }));
         let has_joined = |server: &Server| {

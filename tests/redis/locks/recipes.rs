@@ -17,7 +17,10 @@ use std::{
 
 use futures::future::join_all;
 use redlocks::Redlock;
-use redlocks_tests::server::{Options, Servers};
+use redlocks_tests::{
+    FLUSH_LIMIT,
+    server::{Options, Servers},
+};
 
 use super::{
     libraries::Libraries,
@@ -194,7 +197,7 @@ async fn latency_of_permits_is_measured() {
         };
         times[kind].push(start.elapsed());
         assert!(guard.unwrap().release().await.is_released());
-        here.flush().await;
+        assert!(here.flush(FLUSH_LIMIT).await);
     }
     let [lock, free, nearly_full] = times.map(|mut times| {
         times.sort_unstable();

@@ -3,7 +3,10 @@
 use std::time::Instant;
 
 use futures::future::join_all;
-use redlocks_tests::server::{Direction, Flow, Proxy, Server};
+use redlocks_tests::{
+    FLUSH_LIMIT,
+    server::{Direction, Flow, Proxy, Server},
+};
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
@@ -45,7 +48,7 @@ async fn a_fault_of_one_node_does_not_delay_locks(libraries: Libraries) {
         let redlock = libraries.open(urls);
         redlock.lock("r").await.unwrap().release().await;
         // Waits until the slower nodes are connected, too.
-        redlock.flush().await;
+        assert!(redlock.flush(FLUSH_LIMIT).await);
         fault(&servers[0], &proxy);
         let pair = async |round| {
             // Each round has its own name, because a slow node may still store the previous key.
@@ -67,7 +70,7 @@ async fn a_fault_of_one_node_does_not_delay_locks(libraries: Libraries) {
         servers[0].promote().unwrap();
         servers[0].free_memory().unwrap();
         proxy.heal().unwrap();
-        redlock.flush().await;
+        assert!(redlock.flush(FLUSH_LIMIT).await);
         assert_eq!(count_keys(&servers), 0, "{name}");
     }
 }

@@ -10,7 +10,10 @@ use std::{
 };
 
 use redlocks::Redlock;
-use redlocks_tests::server::{Options, Server, Servers};
+use redlocks_tests::{
+    FLUSH_LIMIT,
+    server::{Options, Server, Servers},
+};
 use tokio::{runtime::Handle, task::JoinSet};
 
 use super::{
@@ -151,7 +154,7 @@ async fn soak(libraries: Libraries, seconds: u64) {
         all.add(&result);
     }
     let settling = Instant::now();
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     let settling = settling.elapsed();
     // The connections for subscriptions are closed a little later.
     let mut connections: Vec<_>;
@@ -200,7 +203,7 @@ async fn a_server_that_hung_under_load_keeps_no_keys(libraries: Libraries) {
     let redlock = libraries.redlock(&servers);
     redlock.lock("warm").await.unwrap().release().await;
     // Waits until the slower nodes are connected, too.
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     servers[2].stop();
     let mut workers = JoinSet::new();
     for task in 0..50 {
@@ -214,7 +217,7 @@ async fn a_server_that_hung_under_load_keeps_no_keys(libraries: Libraries) {
     }
     workers.join_all().await;
     servers[2].cont();
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     let calls = servers[2].calls("set").unwrap();
     println!("{calls} acquires reached the hanging server");
     assert!(calls > 1, "no request reached the hanging server");

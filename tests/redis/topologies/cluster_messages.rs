@@ -6,7 +6,7 @@ use futures::{StreamExt, stream::BoxStream};
 use redlock_core::{LockNode, Notification, Redlock};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
-    Adapter,
+    Adapter, FLUSH_LIMIT,
     adapter::{AnyNode, PATIENCE},
     each_adapter,
     server::Cluster,
@@ -71,7 +71,7 @@ async fn free_locks_send_no_message_between_servers(adapter: Adapter) {
     ] {
         assert!(guard.release().await.is_released());
     }
-    redlock.flush().await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     assert_eq!(messages(&cluster), 0);
 }
 

@@ -12,6 +12,7 @@ use std::{
 
 use redlock_core::{Guard, Redlock, Retry};
 use redlock_testkit::{Network, SimClient, SimCluster, SimRandom, SimRuntime};
+use redlocks_tests::FLUSH_LIMIT;
 
 use crate::harness::scripted;
 
@@ -71,7 +72,7 @@ impl CancellationTest {
         let task = async move {
             hold.await;
             guard.release().await;
-            redlock.flush().await;
+            assert!(redlock.flush(FLUSH_LIMIT).await);
         };
         other.spawn(task).unwrap();
         self
@@ -108,7 +109,7 @@ impl CancellationTest {
         self.sim.block_on(async {
             // After this pause, the other client has released the lock.
             self.sim.sleep(30 * MS).await;
-            self.redlock.flush().await;
+            assert!(self.redlock.flush(FLUSH_LIMIT).await);
         });
         let took = self.sim.now().since(start);
         assert!(took < 100 * MS, "cleanup took {took:?}");
@@ -248,7 +249,7 @@ fn a_vote_after_the_release_of_a_lease_expires_with_its_ttl() {
             fixture.sim.block_on(fixture.redlock.release(&lease));
         }
         fixture.sim.advance(100 * MS);
-        fixture.sim.block_on(fixture.redlock.flush());
+        assert!(fixture.sim.block_on(fixture.redlock.flush(FLUSH_LIMIT)));
         assert!(
             fixture.keys() < 2,
             "seed {seed}: a majority of the nodes has the key"

@@ -14,6 +14,7 @@ use futures::{
 };
 use redlock_core::{Error, Guard, Lock, Moment, Part, Redlock, Renewal, Resource, Retry};
 use redlock_testkit::{Network, SimClient, SimCluster, SimLink, SimRandom, SimRuntime};
+use redlocks_tests::FLUSH_LIMIT;
 
 use super::voting::{PermitVoting, Votes};
 use crate::harness::{
@@ -188,7 +189,8 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
             if is_long || recorder.seed().is_multiple_of(10) {
                 for_each(&tasks, |task| async move { task.last_round().await }).await;
             }
-            join_all(redlocks.iter().map(Redlock::flush)).await;
+            let flushes = redlocks.iter().map(|redlock| redlock.flush(FLUSH_LIMIT));
+            assert!(!join_all(flushes).await.contains(&false));
             let keys = || cluster.nodes().iter().flat_map(|node| node.keys());
             let is_gate =
                 |name: &Resource| matches!(name.as_part(), Some((_, Part::Gate | Part::RwGate)));

@@ -18,7 +18,10 @@ use super::{
     },
 };
 
-use crate::server::{Direction, Flow};
+use crate::{
+    FLUSH_LIMIT,
+    server::{Direction, Flow},
+};
 
 pub(super) async fn run(
     outage: Outage,
@@ -230,7 +233,7 @@ where
             if let Ok(Some(guard)) = first {
                 guard.release().await;
                 // The release may have timed out. Its key must be gone before the next step.
-                in_time(redlock.flush()).await?;
+                in_time(redlock.flush(FLUSH_LIMIT)).await?;
                 break;
             }
             // On a busy machine, the answer may be late. Retry with a new node, which has to
