@@ -70,11 +70,11 @@ impl Nodes {
         background: Background,
     ) -> (Self, NodeSet) {
         let mut nodes = self.nodes.clone();
-        let mut backupd = NodeSet::EMPTY;
+        let mut with_backup = NodeSet::EMPTY;
         for (index, node) in nodes.iter_mut().enumerate() {
             if let Some(backup) = node.backup() {
                 *node = backup;
-                backupd.insert(index);
+                with_backup.insert(index);
             }
         }
         let random = Arc::clone(&self.random);
@@ -91,7 +91,7 @@ impl Nodes {
                 observers,
             )
         };
-        (nodes, backupd)
+        (nodes, with_backup)
     }
 
     pub(crate) fn count(&self) -> usize {

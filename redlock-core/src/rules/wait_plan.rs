@@ -83,7 +83,7 @@ impl WaitPlan {
         let (earliest, retry_at) = match BlockedBy::of(responses) {
             BlockedBy::Holder(holder) if context.subscribed && holder.notifies_waiters() => {
                 // During a throttle interval, the lock can pass to a dead waiter unnoticed.
-                let is_throttled = attempted_at < heard_at.after(Notification::QUIET_PERIOD);
+                let is_throttled = attempted_at < heard_at.after(Notification::THROTTLE_INTERVAL);
                 let check_at = if is_throttled {
                     heard_at.after(LONGEST_SILENCE)
                 } else {
@@ -248,7 +248,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// While the queue moves, a notification follows each throttle interval. After this time without
 /// one, the lock is held for long, or was reserved for a dead waiter. An attempt shows which.
-const LONGEST_SILENCE: Duration = Notification::QUIET_PERIOD.saturating_mul(2);
+const LONGEST_SILENCE: Duration = Notification::THROTTLE_INTERVAL.saturating_mul(2);
 
 /// How often a subscribed waiter tries without a notification, which can be lost without any error.
 /// This also renews the queue, and restores a lost ticket.

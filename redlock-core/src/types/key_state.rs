@@ -38,9 +38,9 @@ pub struct Notification {
 }
 
 impl Notification {
-    /// The throttle interval. After a node has named a ticket to all subscribers of a resource, it
-    /// may notify only the next waiter for this long.
-    pub const QUIET_PERIOD: Duration = Duration::from_millis(100);
+    /// How long a node may notify only the next waiter, after it has named a ticket to all
+    /// subscribers of a resource.
+    pub const THROTTLE_INTERVAL: Duration = Duration::from_millis(100);
 
     /// Creates a notification for the waiter with this ticket, or for all.
     #[must_use]

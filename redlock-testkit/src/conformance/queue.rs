@@ -48,14 +48,14 @@ pub(super) async fn a_release_reserves_the_lock_for_the_smallest_ticket(
     context.expect_free(&name).await
 }
 
-pub(super) async fn all_waiters_are_notified_after_a_quiet_period(
+pub(super) async fn all_waiters_are_notified_after_a_throttle_interval(
     context: &Context<'_>,
 ) -> RuleResult {
     let name = resource("r");
     let mut other = TestSubscriber::new(&context.node, &name).await?;
     reserve(context, &[1, 2, 3]).await?;
     other.next(context).await?;
-    context.sleep(Notification::QUIET_PERIOD * 2).await;
+    context.sleep(Notification::THROTTLE_INTERVAL * 2).await;
     // A waiter that joins the queue does not prolong the throttle interval.
     refused(acquire(context, &name, ticket(4)).await?.vote)?;
     context.node.leave_queue(&(&name).into(), ticket(1)).await?;

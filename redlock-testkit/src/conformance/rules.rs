@@ -283,7 +283,7 @@ macro_rules! conformance_rules {
                 "If the store is unreachable, `list` and `reset` fail.";
             a_release_reserves_the_lock_for_the_smallest_ticket in queue [queue notifications]:
                 "A release reserves the lock for the smallest ticket, whenever that was stored, and names it.";
-            all_waiters_are_notified_after_a_quiet_period in queue [queue notifications]:
+            all_waiters_are_notified_after_a_throttle_interval in queue [queue notifications]:
                 "After a throttle interval, the next turn is reported to all subscribers.";
             a_reservation_is_not_a_lock in queue [queue notifications]:
                 "A reserved resource is refused to other clients, and has no holder.";

@@ -179,5 +179,5 @@ impl Queues {
 }
 
 const QUEUE_LIFETIME_MILLIS: u64 = 15_000;
-const THROTTLE_MILLIS: u64 = Notification::QUIET_PERIOD.as_millis() as u64;
+const THROTTLE_MILLIS: u64 = Notification::THROTTLE_INTERVAL.as_millis() as u64;
 const MAX_TICKETS: usize = 1024;

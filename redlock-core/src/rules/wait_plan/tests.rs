@@ -16,7 +16,7 @@ fn held_by(holder: Fingerprint, remaining: u32) -> NodeResponse {
 fn context() -> WaitContext {
     WaitContext {
         now: at(0),
-        attempted_at: at(0).after(Notification::QUIET_PERIOD),
+        attempted_at: at(0).after(Notification::THROTTLE_INTERVAL),
         heard_at: at(0),
         poll_at: at(400),
         subscribed: true,

@@ -80,7 +80,7 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (
         ThrottleIntervalsNeverEnd,
-        "all_waiters_are_notified_after_a_quiet_period",
+        "all_waiters_are_notified_after_a_throttle_interval",
     ),
     (QueuesAreShort, "a_full_queue_keeps_the_smallest_tickets"),
     (
