@@ -199,10 +199,8 @@ impl Session {
     }
 
     async fn install(&mut self) -> Result<(), ClientError> {
-        let sql = format!(
-            "SET LOCAL search_path = pg_catalog, pg_temp; SET LOCAL lock_timeout = '1s';\n{}",
-            self.table().setup_sql()
-        );
+        let setup = self.table().setup_sql();
+        let sql = format!("SET LOCAL lock_timeout = '1s';\n{setup}");
         let created = within(self.longest_silence, self.connection.script(&sql)).await;
         let created = self.check(created);
         if !self.is_broken {

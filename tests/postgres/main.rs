@@ -11,6 +11,7 @@
 //! | `administrators` | replication, restores and superusers |
 //! | `commits` | slow disks and synchronous standbys |
 //! | `table` | creating, naming, versioning and sweeping the table |
+//! | `setup_script` | the search path while the table is created |
 //! | `transactions` | the statement that protects a transaction of the holder |
 //! | `counter` | the same, with processes that are frozen and a server that is killed |
 //! | `recipes` | whole locks, and the tools that are built from them |
@@ -35,6 +36,7 @@ mod harness;
 mod neighbours;
 mod outages;
 mod recipes;
+mod setup_script;
 mod sqlx_0_8;
 #[cfg(feature = "sqlx-0-9")]
 mod sqlx_0_9;
