@@ -31,21 +31,37 @@ async fn a_request_is_not_polled_again_for_lack_of_budget() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_program_runs_between_renewals_and_between_releases() {
-    let (_redlock, guards, polls) = many_locks().await;
-    let expect_pause = async || {
-        let mut has_paused = false;
-        while let done @ ..MANY = polls.load(Ordering::Relaxed) {
-            has_paused |= done > 0;
-            yield_now().await;
-        }
-        assert!(has_paused);
-        polls.store(0, Ordering::Relaxed);
-    };
+async fn the_program_runs_between_renewals() {
+    let (_redlock, _guards, polls) = many_locks().await;
     advance(Duration::from_secs(4)).await;
-    expect_pause().await;
-    drop(guards);
-    expect_pause().await;
+    let mut has_paused = false;
+    while let done @ ..MANY = polls.load(Ordering::Relaxed) {
+        has_paused |= done > 0;
+        yield_now().await;
+    }
+    assert!(has_paused);
+}
+
+#[tokio::test(start_paused = true)]
+async fn releases_keep_up_with_many_tasks_that_drop_their_guards() {
+    const TASKS: usize = 500;
+    const ROUNDS: usize = 20;
+    let node = MemoryNode::named("a");
+    let builder = Redlock::builder().node(node.clone());
+    let redlock = builder.runtime(TokioRuntime::new()).build().unwrap();
+    let tasks = (0..TASKS).map(|task| {
+        let redlock = redlock.clone();
+        tokio::spawn(async move {
+            for round in 0..ROUNDS {
+                let _guard = redlock.lock(format!("{task}:{round}")).await.unwrap();
+                yield_now().await;
+            }
+        })
+    });
+    try_join_all(tasks).await.unwrap();
+
+    let left = node.keys().len();
+    assert!(left <= 3 * TASKS, "{left} locks are not released yet");
 }
 
 /// Returns a client, its guards, and the number of times that later requests are polled.
