@@ -1,7 +1,11 @@
 //! `get_or_compute` when the cache or the nodes fail.
 
+use anyhow::anyhow;
 use redlock_testkit::{CacheFault, Fault, RequestKind};
-use redlocks::{Error, Retry, cache::ComputeError};
+use redlocks::{
+    Error, Retry,
+    cache::{CacheError, ComputeError},
+};
 use tokio::time::{Instant, sleep};
 
 use super::caching::{RESOURCE, Setup, value};
@@ -110,4 +114,21 @@ async fn a_caller_waits_for_the_end_of_a_short_lock_outage() {
     assert_eq!(value(&result), "1");
     assert!(start.elapsed() > 500 * MS, "{:?}", start.elapsed());
     assert_eq!(setup.cached().await.as_deref(), Some("1"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_causes_of_an_error_survive_a_conversion() {
+    let failure = || anyhow!("no such file").context("loading the rates");
+    let setup = Setup::new();
+    let request = setup.request();
+    let failed = request.run(async || Err::<String, _>(failure())).await;
+    let of_cache = ComputeError::Cache(CacheError::new(failure()));
+
+    for error in [failed.unwrap_err(), of_cache] {
+        let message = format!("{:#}", anyhow::Error::from(error));
+        assert!(
+            message.ends_with("loading the rates: no such file"),
+            "{message}"
+        );
+    }
 }

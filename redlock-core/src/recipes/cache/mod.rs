@@ -3,7 +3,7 @@
 mod store;
 
 use std::{
-    mem,
+    error, fmt, mem,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -92,7 +92,9 @@ pub struct GetOrCompute<'a> {
 #[derive(Clone, Debug, derive_more::Display)]
 #[non_exhaustive]
 pub enum ComputeError<E> {
-    /// The computation failed.
+    /// The computation failed. The message is that of `{:#}`, in which `anyhow` and `eyre` include
+    /// the causes. To reach the `source` of another error, match this variant.
+    #[display("{_0:#}")]
     Compute(E),
     /// The lock could not be acquired. [`Error::TimedOut`] means that another client was still
     /// computing.
@@ -101,8 +103,16 @@ pub enum ComputeError<E> {
     Cache(CacheError),
 }
 
-/// Has no `source`, because `Display` already prints the inner error.
-impl<E: std::fmt::Debug + std::fmt::Display> std::error::Error for ComputeError<E> {}
+impl<E: fmt::Debug + fmt::Display> error::Error for ComputeError<E> {
+    fn source(&self) -> Option<&(dyn error::Error + 'static)> {
+        match self {
+            // `E` need not implement `Error`: the error of `anyhow` does not.
+            Self::Compute(_) => None,
+            Self::Lock(error) => error.source(),
+            Self::Cache(error) => error.source(),
+        }
+    }
+}
 
 impl GetOrCompute<'_> {
     /// How long to wait for another client that computes the value. Does not limit the computation

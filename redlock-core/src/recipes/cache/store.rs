@@ -39,10 +39,9 @@ pub trait Cache: fmt::Debug + Send + Sync + 'static {
     async fn write(&self, key: &str, value: &[u8], ttl: Ttl) -> Result<(), CacheError>;
 }
 
-/// An error from reading or writing a cache. The message includes the cause, so `source` returns
-/// `None`.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("the cache failed: {cause}")]
+/// An error from reading or writing a cache. The message includes the cause.
+#[derive(Clone, Debug, derive_more::Display)]
+#[display("the cache failed: {cause}")]
 pub struct CacheError {
     cause: Arc<dyn Error + Send + Sync>,
 }
@@ -66,6 +65,13 @@ impl CacheError {
     /// [`NodeError`](crate::NodeError).
     pub fn cause(&self) -> &(dyn Error + Send + Sync + 'static) {
         &*self.cause
+    }
+}
+
+impl Error for CacheError {
+    /// Skips the [`cause`](Self::cause), which is already in the message, and returns its source.
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.cause.source()
     }
 }
 
