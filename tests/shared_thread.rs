@@ -25,8 +25,8 @@ fn four_hundred_clients_of_a_node_keep_their_locks_with_one_thread_and_one_more_
         let stores = Store::both().unwrap();
         let connections = || stores.each_ref().map(|store| store.connections().unwrap());
         let builders = [
-            Redlock::builder().node(RedisNode::open(&stores[0].url()).unwrap()),
-            Redlock::builder().node(PostgresNode::open(&stores[1].url()).unwrap()),
+            Redlock::builder().node(RedisNode::open(stores[0].url()).unwrap()),
+            Redlock::builder().node(PostgresNode::open(stores[1].url()).unwrap()),
         ];
         let mut clients = Vec::new();
         for builder in builders {
@@ -104,8 +104,8 @@ fn a_shared_node_keeps_its_connection_when_the_last_client_is_gone() {
     warnings_of(async {
         let stores = Store::both().unwrap();
         let builders = [
-            Redlock::builder().node(RedisNode::open(&stores[0].url()).unwrap()),
-            Redlock::builder().node(PostgresNode::open(&stores[1].url()).unwrap()),
+            Redlock::builder().node(RedisNode::open(stores[0].url()).unwrap()),
+            Redlock::builder().node(PostgresNode::open(stores[1].url()).unwrap()),
         ];
         for builder in builders {
             let call = move |number: u32| {

@@ -48,8 +48,8 @@ impl RedisConfig {
     /// # Errors
     ///
     /// [`Error::Config`] if the URL is invalid. The message does not contain the URL.
-    pub fn new(url: &str) -> Result<Self, Error> {
-        Ok(Self::from(NodeUrl::parse(url)?))
+    pub fn new(url: impl AsRef<str>) -> Result<Self, Error> {
+        Ok(Self::from(NodeUrl::parse(url.as_ref())?))
     }
 
     /// Logs in with the credentials from this provider, instead of the user and password in the

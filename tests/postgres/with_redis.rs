@@ -38,7 +38,7 @@ async fn a_reservation_in_an_unknown_format_counts_as_held_on_both_stores() {
         redis
             .cmd::<()>(&["SET", "r", &value, "EX", "3600"])
             .unwrap();
-        assert_reserved(patient(RedisNode::open(&redis.url()).unwrap())).await;
+        assert_reserved(patient(RedisNode::open(redis.url()).unwrap())).await;
 
         let reserve = format!(
             "UPDATE redlocks.locks SET reserved_for = '{unknown}', \

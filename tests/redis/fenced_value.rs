@@ -59,7 +59,7 @@ async fn a_late_write_is_rejected_with_locks_on_real_servers() {
     let client = || {
         let nodes = servers
             .iter()
-            .map(|server| RedisNode::open(&server.url()).unwrap());
+            .map(|server| RedisNode::open(server.url()).unwrap());
         Redlock::builder().nodes(nodes).build().unwrap()
     };
     let [first, second] = fences_of(client(), client()).await;

@@ -60,7 +60,7 @@ async fn recipes_and_commands_use_the_full_name_in_a_cluster() {
 
 async fn share_recipes(url: &str) {
     let cache_server = Server::start().unwrap();
-    let cache = RedisCache::open(&cache_server.url()).unwrap();
+    let cache = RedisCache::open(cache_server.url()).unwrap();
     let plain = host(url, "");
     for (prefix, name) in CASES {
         let app = host(url, prefix);
@@ -247,7 +247,7 @@ async fn hold_each_recipe(host: &Redlock, stem: &str) {
         job.run(async |_| ()).await.unwrap().unwrap();
     }
     let cache_server = Server::start().unwrap();
-    let cache = RedisCache::open(&cache_server.url()).unwrap();
+    let cache = RedisCache::open(cache_server.url()).unwrap();
     let value = host
         .get_or_compute(&cache, name("value"), LONG)
         .cache_timeout(LONG);

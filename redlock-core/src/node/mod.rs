@@ -121,9 +121,9 @@ use crate::types::{KeyState, Notification, Resource, ResourceSet, Ticket, Token}
 ///   to send their tickets again.
 /// * A refused acquire reports the [highest](Reply::last_ticket) and the
 ///   [lowest](Reply::first_ticket) number in the queues and reservations of its resources.
-/// * During a [throttle interval](Notification::THROTTLE_INTERVAL), a notification that names a ticket
-///   need only go to the subscriber [with its ID](SubscribeRequest::ticket_id). That makes a busy
-///   lock cheaper.
+/// * During a [throttle interval](Notification::THROTTLE_INTERVAL), a notification that names a
+///   ticket need only go to the subscriber [with its ID](SubscribeRequest::ticket_id). That makes a
+///   busy lock cheaper.
 /// * A queue expires about 15 seconds after a ticket was last stored. It keeps the smallest 1,024
 ///   tickets.
 /// * An error about the queue never fails a request. If a queue is lost, only the order

@@ -33,8 +33,8 @@ impl PostgresConfig {
     ///
     /// [`Error::Config`] if the URL or a variable is invalid, or has an unsupported security setting
     /// such as `sslcrl`. The message does not show the password.
-    pub fn new(url: &str) -> Result<Self, Error> {
-        let parameters = Parameters::read(url, |key| env::var_os(key))?;
+    pub fn new(url: impl AsRef<str>) -> Result<Self, Error> {
+        let parameters = Parameters::read(url.as_ref(), |key| env::var_os(key))?;
         let mut config = ServerSettings::new(&parameters)?.into_config();
         if let Some(schema) = parameters.get("schema") {
             config = config.schema(schema);

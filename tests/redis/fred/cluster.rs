@@ -17,7 +17,7 @@ use crate::helpers::{HOUR, exists, resource, token, ttl, until, votes};
 #[ignore = "cluster"]
 async fn a_cluster_is_one_node_for_all_its_masters() {
     let mut servers = Cluster::start().unwrap();
-    let node = patient(FredNode::open(&cluster_url([servers[0].url()])).unwrap());
+    let node = patient(FredNode::open(cluster_url([servers[0].url()])).unwrap());
     assert_eq!(
         node.label(),
         format!("cluster:127.0.0.1:{}", servers[0].port())
@@ -67,7 +67,7 @@ async fn a_cluster_is_one_node_for_all_its_masters() {
     // The cluster votes only while all masters answer.
     drop(node);
     // Keep the short default timeouts, so that the node soon gives up on the suspended master.
-    let node = FredNode::open(&cluster_url([servers[0].url()])).unwrap();
+    let node = FredNode::open(cluster_url([servers[0].url()])).unwrap();
     until(PATIENCE, || votes_everywhere(&node)).await;
     servers[2].stop();
     assert!(!votes_everywhere(&node).await);
@@ -90,8 +90,8 @@ async fn releases_on_all_masters_of_a_cluster_are_received() {
     let mut servers = Cluster::start().unwrap();
     let server = ServerConfig::new_clustered(vec![("127.0.0.1", servers[0].port())]);
     let nodes = [
-        FredNode::open(&cluster_url([servers[0].url()])).unwrap(),
-        FredNode::open(&format!(
+        FredNode::open(cluster_url([servers[0].url()])).unwrap(),
+        FredNode::open(format!(
             "{}&protocol=resp3",
             cluster_url([servers[1].url()])
         ))

@@ -184,7 +184,7 @@ async fn late_answers_are_assigned_to_the_right_commands() {
 #[tokio::test]
 async fn a_missing_answer_ends_the_connection() {
     let address = simulated_server::refusing("forbidden", 2 * PATIENCE);
-    let node = FredNode::open(&format!("redis://{address}")).unwrap();
+    let node = FredNode::open(format!("redis://{address}")).unwrap();
     let mut notifications = subscribe_with_retries(&node, "allowed").await;
     let error = subscribe(&node, "forbidden").await.err().unwrap();
     assert!(

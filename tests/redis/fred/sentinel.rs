@@ -34,7 +34,7 @@ fn open_master(sentinels: &[&str]) -> FredNode {
 
 /// A node with the password of the master, and the default timeouts.
 fn with_login(name: &str, sentinels: &[impl AsRef<str>]) -> FredNode {
-    FredNode::open(&sentinel_url(name, sentinels).replace("://", "://:m-secret@")).unwrap()
+    FredNode::open(sentinel_url(name, sentinels).replace("://", "://:m-secret@")).unwrap()
 }
 
 /// The URL of the sentinel, with another port.
@@ -102,7 +102,7 @@ async fn unreachable_sentinels_and_unknown_names_are_errors() {
     let node = open_master(&[sentinel]);
     assert!(votes(&node).await);
     // The master needs a password.
-    let anonymous = patient(FredNode::open(&sentinel_url(Sentinel::NAME, &[sentinel])).unwrap());
+    let anonymous = patient(FredNode::open(sentinel_url(Sentinel::NAME, &[sentinel])).unwrap());
     let error = anonymous.inspect(&resource("r")).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");

@@ -22,7 +22,7 @@ async fn locks_and_recipes_have_the_documented_keys() {
     let job = redlock.once("report", "monday", HOUR);
     job.run(async |_| ()).await.unwrap();
 
-    let cache = RedisCache::open(&server.url()).unwrap();
+    let cache = RedisCache::open(server.url()).unwrap();
     let value = redlock.get_or_compute(&cache, "rates", HOUR);
     let mut keys = Vec::new();
     let compute = async || {

@@ -130,7 +130,7 @@ async fn a_write_lock_is_granted_only_after_the_quarantine() {
     let servers = Servers::start(1).unwrap();
     let client = || {
         let max_ttl = Ttl::new(10 * TIMEOUT).unwrap();
-        let node = RedisNode::open(&servers[0].url())
+        let node = RedisNode::open(servers[0].url())
             .unwrap()
             .restart_policy(RestartPolicy::Quarantine { max_ttl });
         Redlock::builder()

@@ -116,6 +116,6 @@ async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
     let cache = ServerCache::on(adapter.open(&server.url_of("u").unwrap()));
     cache.write("k", b"v", ttl(HOUR)).await.unwrap();
     assert_eq!(cache.read("k").await.unwrap().unwrap(), b"v");
-    let cache = RedisCache::open(&server.url_of("u").unwrap()).unwrap();
+    let cache = RedisCache::open(server.url_of("u").unwrap()).unwrap();
     assert!(!format!("{cache:?}").contains("secret"), "{cache:?}");
 }

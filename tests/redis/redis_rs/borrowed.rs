@@ -81,7 +81,7 @@ async fn nodes_from_clients_and_from_urls_behave_alike() {
     let server = Server::start().unwrap();
     let nodes = [
         RedisNode::new(redis::Client::open(server.url()).unwrap()).unwrap(),
-        RedisNode::open(&format!("{}?protocol=resp3", server.url())).unwrap(),
+        RedisNode::open(format!("{}?protocol=resp3", server.url())).unwrap(),
     ]
     .map(patient);
     for node in &nodes {

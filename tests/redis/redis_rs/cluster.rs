@@ -20,7 +20,7 @@ use crate::helpers::{
 };
 
 fn node(cluster: &Cluster) -> RedisNode {
-    patient(RedisNode::open(&cluster_url(cluster.urls())).unwrap())
+    patient(RedisNode::open(cluster_url(cluster.urls())).unwrap())
 }
 
 #[tokio::test]
@@ -174,7 +174,7 @@ async fn one_reachable_server_is_enough_to_find_the_cluster() {
     let node = node(&cluster);
     until(PATIENCE, || votes_on(&node, &kept)).await;
     cluster[2].stop();
-    let node = RedisNode::open(&cluster_url(cluster.urls())).unwrap();
+    let node = RedisNode::open(cluster_url(cluster.urls())).unwrap();
     until(PATIENCE, || votes_on(&node, &kept)).await;
 }
 
@@ -205,7 +205,7 @@ async fn subscriptions_continue_on_another_server() {
 #[tokio::test]
 async fn a_server_without_cluster_support_is_rejected() {
     let server = Server::start().unwrap();
-    let node = patient(RedisNode::open(&cluster_url([server.url()])).unwrap());
+    let node = patient(RedisNode::open(cluster_url([server.url()])).unwrap());
     let error = node.inspect(&resource("r")).await.unwrap_err();
     assert_eq!(error.delivery(), Delivery::NotSent);
     assert!(

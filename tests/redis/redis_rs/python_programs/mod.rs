@@ -15,7 +15,7 @@ use self::program::Program;
 use crate::helpers::{pttl, resource, token, ttl, until};
 
 fn node(server: &Server) -> PythonLockNode {
-    let node = RedisNode::open(&server.url()).unwrap();
+    let node = RedisNode::open(server.url()).unwrap();
     node.connect_timeout(PATIENCE)
         .response_timeout(PATIENCE)
         .into()
