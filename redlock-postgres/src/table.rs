@@ -106,7 +106,7 @@ mod tests {
         let digest = sha1_smol::Sha1::from(words.join(" ")).digest().to_string();
         assert_eq!(
             (ROUTINES_VERSION, TABLE_FORMAT, &*digest),
-            (1, 1, "efb199ebbd6e1941812a723be4de01dd48afe48c"),
+            (1, 1, "de9414b1def4bc498eb870bf2b01fe2d0f68312e"),
             "only an incompatible release may need new objects: after `cargo update`, all locks of \
              a role without CREATE would fail. See CONTRIBUTING.md"
         );

@@ -12,6 +12,7 @@
 //! | `commits` | slow disks and synchronous standbys |
 //! | `table` | creating, naming, versioning and sweeping the table |
 //! | `setup_script` | the search path while the table is created |
+//! | `row_versions` | long snapshots, and updates that race with a request |
 //! | `transactions` | the statement that protects a transaction of the holder |
 //! | `counter` | the same, with processes that are frozen and a server that is killed |
 //! | `recipes` | whole locks, and the tools that are built from them |
@@ -36,6 +37,7 @@ mod harness;
 mod neighbours;
 mod outages;
 mod recipes;
+mod row_versions;
 mod setup_script;
 mod sqlx_0_8;
 #[cfg(feature = "sqlx-0-9")]
