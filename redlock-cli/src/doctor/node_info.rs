@@ -260,7 +260,9 @@ impl ClockOffset {
     /// Compares the time of the server with the local time at which the request was sent.
     fn new(seconds: u64, micros: u64, local: SystemTime, round_trip: Duration) -> Option<Self> {
         let local = local.duration_since(SystemTime::UNIX_EPOCH).ok()? + round_trip / 2;
-        let server = Duration::from_secs(seconds).saturating_add(Duration::from_micros(micros));
+        // Envoy returns all microseconds since 1970, not only those of the current second.
+        let fraction = Duration::from_micros(micros % 1_000_000);
+        let server = Duration::from_secs(seconds).saturating_add(fraction);
         // The server may return any number, so the arithmetic must not overflow.
         let micros = |time: Duration| i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
         let ahead = micros(server).saturating_sub(micros(local));
@@ -421,6 +423,13 @@ mod tests {
                 .ahead
                 > 0
         );
+    }
+
+    #[test]
+    fn the_microseconds_of_a_clock_may_include_its_seconds() {
+        let local = SystemTime::UNIX_EPOCH + Duration::from_secs(1000);
+        let clock = ClockOffset::new(1002, 1_002_500_000, local, Duration::ZERO).unwrap();
+        assert_eq!(clock.ahead, 2_500_000);
     }
 
     #[test]
