@@ -55,9 +55,10 @@ async fn execute(common: &Common, command: &Command) -> Outcome {
         },
         #[cfg(unix)]
         Command::Run(args) => {
-            let (Ok(outcome) | Err(outcome)) = run::run(common, args).await;
-            outcome.print_to_stderr(common.format());
-            return outcome;
+            return run::run(common, args).await.unwrap_or_else(|outcome| {
+                outcome.print_to_stderr(common.format());
+                outcome
+            });
         }
         Command::Unlock(args) => lock_commands::unlock(common, args).await,
         Command::Extend(args) => lock_commands::extend(common, args).await,

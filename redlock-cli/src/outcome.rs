@@ -36,7 +36,7 @@ impl ExitCode {
 }
 
 /// The result of a command, as text, as JSON and as an exit code.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Outcome {
     pub(crate) exit_code: ExitCode,
     /// Text for standard output. It is not part of the JSON object.
@@ -205,7 +205,8 @@ pub(crate) fn responses_to_json(report: &Report) -> Value {
 /// Prints a message on standard error. Errors are ignored, because there is nowhere to report them.
 pub(crate) fn print_message(message: impl std::fmt::Display) {
     let message = single_line(&message.to_string(), MAX_MESSAGE);
-    let _ = writeln!(anstream::stderr(), "redlock: {message}");
+    // Write the line at once, so that the output of a child process does not split it.
+    let _ = anstream::stderr().write_all(format!("redlock: {message}\n").as_bytes());
 }
 
 /// Escapes control characters, and cuts the text off after `max_chars` characters.

@@ -27,15 +27,16 @@ use crate::{
     duration::display,
     lock_commands::{LockRequest, acquire},
     nodes::{builder, wait_for_slow_nodes},
-    outcome::{ExitCode, Outcome, print_message},
+    outcome::{ExitCode, Outcome},
     signals::Signals,
 };
 
+/// Runs the command and prints the outcome. The caller must print an `Err`, but not an `Ok`.
 pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome> {
     let ttl = args.ttl.unwrap_or_else(|| default_ttl(args));
     let grace = args.grace.unwrap_or_else(|| MAX_DEFAULT_GRACE.min(ttl / 3));
     let lock_ttl = ttl_without_grace(ttl, grace)?;
-    let mut builder = builder(common, lock_ttl)?.grace(grace).observer(Notices);
+    let mut builder = builder(common, lock_ttl)?.grace(grace);
     if let Some(owner) = &args.owner {
         builder = builder.owner(owner);
     }
@@ -48,22 +49,37 @@ pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome>
         }
         builder = builder.max_hold(max_hold);
     }
-    let redlock = builder.build().map_err(Outcome::usage)?;
     // Block the signals before any other thread starts, so that all threads inherit the mask.
     terminal::block_signals();
+    let notices = Notices::start().map_err(Outcome::failed)?;
+    let builder = builder.observer(notices.clone());
+    let redlock = builder.build().map_err(Outcome::usage)?;
     let signals = Signals::terminating().and_then(|signals| signals.and(&OTHER_FORWARDED));
     let signals = signals.map_err(Outcome::failed)?;
+    // This second receiver also keeps the signals that `RunCommand` has handled.
+    let mut stop_requests = Signals::terminating().map_err(Outcome::failed)?;
     let mut command = RunCommand {
         args,
         runtime: TokioRuntime::new(),
         ttl,
         grace,
+        notices: &notices,
         signals,
         stop_signal: None,
     };
     let (Ok(outcome) | Err(outcome)) = command.run(&redlock).await;
     wait_for_slow_nodes(&redlock).await;
-    Ok(outcome.detail("resource", &*args.name))
+    let outcome = outcome.detail("resource", &*args.name);
+    // Wait for a slow reader of standard error, but at most for the grace after a signal to stop.
+    let stopped = async {
+        stop_requests.next().await;
+        tokio::time::sleep(grace).await;
+    };
+    tokio::select! {
+        () = notices.finish(outcome.clone(), common.format()) => {}
+        () = stopped => {}
+    }
+    Ok(outcome)
 }
 
 /// The state of `run` from the wait for the lock to its release.
@@ -72,6 +88,7 @@ struct RunCommand<'a> {
     runtime: TokioRuntime,
     ttl: Duration,
     grace: Duration,
+    notices: &'a Notices,
     signals: Signals,
     /// The last signal to stop that was forwarded to the command.
     stop_signal: Option<i32>,
@@ -172,7 +189,7 @@ impl RunCommand<'_> {
         if let Some(reason) = guard.loss().reason() {
             return Err(lost(self.lost_text(reason, "the command was not started")));
         }
-        let mut group = match ProcessGroup::start(self.args, &guard) {
+        let mut group = match ProcessGroup::start(self.args, &guard, self.notices) {
             Ok(group) => group,
             Err(error) => {
                 guard.release().await;
@@ -188,10 +205,10 @@ impl RunCommand<'_> {
         // After a signal, a command may exit with 0 although its work is unfinished.
         let has_succeeded = group.status == Some(Exit::Code(0)) && self.stop_signal.is_none();
         if is_alive {
-            match loss {
-                Some(reason) => print_message(self.lost_text(reason, "stopping the command")),
-                None => print_message("stopping processes that the command has left running"),
-            }
+            self.notices.print(match loss {
+                Some(reason) => self.lost_text(reason, "stopping the command"),
+                None => "stopping processes that the command has left running".to_owned(),
+            });
         }
         let must_stop = loss.is_some() || is_alive;
         if must_stop && !group.stop(&self.runtime, self.kill_deadline(&guard)).await {
@@ -220,7 +237,7 @@ impl RunCommand<'_> {
         // Moves this process back to the foreground of the terminal.
         drop(group);
         if let (Some(signal), ExitCode::DONE) = (self.stop_signal, ended.exit_code) {
-            print_message(format_args!(
+            self.notices.print(format_args!(
                 "the command exited with 0 after signal {signal}, so it counts as done"
             ));
         }

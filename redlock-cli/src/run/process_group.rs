@@ -29,10 +29,11 @@ use tokio::{
 #[cfg(target_os = "linux")]
 use super::procfs::{Descendants, reap_orphans};
 use super::{
+    notices::Notices,
     terminal::{Terminal, unblock_signals},
     watchdog::Watchdog,
 };
-use crate::{args::Run, outcome::print_message};
+use crate::args::Run;
 
 /// A command in its own process group. The group is killed if this is dropped, or if this process
 /// is killed.
@@ -54,6 +55,7 @@ pub(super) struct ProcessGroup {
     terminal: Option<Terminal>,
     /// `None` without a shell.
     watchdog: Option<Watchdog>,
+    notices: Notices,
     #[cfg(target_os = "linux")]
     descendants: Descendants,
 }
@@ -67,7 +69,7 @@ pub(super) enum Exit {
 
 impl ProcessGroup {
     /// Starts the command.
-    pub(super) fn start(args: &Run, guard: &Guard) -> io::Result<Self> {
+    pub(super) fn start(args: &Run, guard: &Guard, notices: &Notices) -> io::Result<Self> {
         // Adopt orphaned descendants in order to find and to reap them. Otherwise, their zombies
         // could make the group appear to be running.
         #[cfg(target_os = "linux")]
@@ -94,7 +96,7 @@ impl ProcessGroup {
         if !args.pass_nodes {
             command.env_remove("REDLOCK_NODES");
         }
-        Self::spawn(&mut command)
+        Self::spawn(&mut command, notices)
     }
 
     /// Waits until the command has ended. Meanwhile, handles its suspensions and reaps other
@@ -110,7 +112,8 @@ impl ProcessGroup {
                 Ok(None) if self.status.is_some() => return,
                 Ok(None) => {}
                 Err(error) => {
-                    return print_message(format_args!("cannot wait for the command: {error}"));
+                    let message = format!("cannot wait for the command: {error}");
+                    return self.notices.print(message);
                 }
             }
             // This process may have been started with SIGCHLD blocked, so it cannot rely on the
@@ -192,7 +195,7 @@ impl ProcessGroup {
         false
     }
 
-    fn spawn(command: &mut Command) -> io::Result<Self> {
+    fn spawn(command: &mut Command, notices: &Notices) -> io::Result<Self> {
         // This process may have been started with SIGCHLD ignored. Then children would leave no
         // exit status, and would inherit the setting. So the handler must be installed before the
         // first child is started.
@@ -200,7 +203,7 @@ impl ProcessGroup {
         let watchdog = match Watchdog::start() {
             Ok(watchdog) => Some(watchdog),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                print_message("without /bin/sh, the command keeps running if redlock is killed");
+                notices.print("without /bin/sh, the command keeps running if redlock is killed");
                 None
             }
             Err(error) => return Err(error),
@@ -224,6 +227,7 @@ impl ProcessGroup {
             has_ended: false,
             terminal,
             watchdog,
+            notices: notices.clone(),
             #[cfg(target_os = "linux")]
             descendants,
         })
@@ -409,7 +413,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_status_is_unknown_if_waiting_fails() {
-        let mut group = ProcessGroup::spawn(&mut Command::new("true")).unwrap();
+        let notices = Notices::start().unwrap();
+        let mut group = ProcessGroup::spawn(&mut Command::new("true"), &notices).unwrap();
         // The test reaps the command itself, so that `wait` fails.
         waitpid(Some(group.id), WaitOptions::empty()).unwrap();
         group.wait().await;

@@ -7,7 +7,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use rustix::process::Pid;
+use rustix::{io::ioctl_fionbio, process::Pid};
 
 #[cfg(target_os = "linux")]
 use super::procfs::Identity;
@@ -30,7 +30,12 @@ impl Watchdog {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        shell.spawn().map(Self)
+        let watchdog = Self(shell.spawn()?);
+        // A helper that is slow or suspended must not delay the signals for the command.
+        if let Some(pipe) = &watchdog.0.stdin {
+            ioctl_fionbio(pipe, true)?;
+        }
+        Ok(watchdog)
     }
 
     /// Sets the group to kill. Call it only once.
@@ -42,7 +47,8 @@ impl Watchdog {
     #[cfg(target_os = "linux")]
     pub(super) fn watch_processes(&self, processes: &[Identity]) {
         let words: Vec<_> = processes.iter().map(Identity::to_string).collect();
-        self.send(words.join(" "));
+        // The first space separates this list from one that a full pipe has cut off.
+        self.send(format_args!(" {}", words.join(" ")));
     }
 
     /// The process id of the helper.
@@ -53,7 +59,7 @@ impl Watchdog {
 
     fn send(&self, line: impl Display) {
         if let Some(mut pipe) = self.0.stdin.as_ref() {
-            // This fails only if the helper was killed.
+            // This fails if the helper was killed, or if the pipe is full.
             let _ = pipe.write_all(format!("{line}\n").as_bytes());
         }
     }
@@ -62,8 +68,10 @@ impl Watchdog {
 impl Drop for Watchdog {
     /// Ends the helper without killing the group.
     fn drop(&mut self) {
-        self.send("done");
-        let _ = self.0.wait();
+        // If the helper has already been reaped, another process may have its id.
+        if matches!(self.0.try_wait(), Ok(None)) && self.0.kill().is_ok() {
+            let _ = self.0.wait();
+        }
     }
 }
 

@@ -1,9 +1,10 @@
 # Reads the id of the group, unless the command was never started. Then reads any number of lists
-# of further processes, each as `id:start time`, and finally `done`.
+# of further processes, each as `id:start time`. A full pipe may have cut off the last list.
 trap '' HUP INT QUIT TERM USR1 USR2 ALRM
-read -r group && [ "$group" != done ] || exit
+read -r group || exit
 others=
-while read -r line; do [ "$line" = done ] && exit; others=$line; done
+while read -r line; do others=$line; done
+others="$others $line"
 
 # Sets id and started for a process. Its name can contain `) ` and line breaks.
 read_stat() {

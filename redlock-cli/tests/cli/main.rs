@@ -13,6 +13,8 @@ mod doctor;
 #[cfg(unix)]
 mod documentation;
 mod fake_server;
+#[cfg(target_os = "linux")]
+mod full_pipe;
 mod hanging_nodes;
 mod incidents;
 #[cfg(target_os = "linux")]

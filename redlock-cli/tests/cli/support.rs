@@ -202,9 +202,13 @@ pub(crate) struct RunningCommand {
 
 impl RunningCommand {
     pub(crate) fn start(command: &mut Command) -> Self {
+        Self::with_stderr(command, Stdio::piped())
+    }
+
+    pub(crate) fn with_stderr(command: &mut Command, stderr: impl Into<Stdio>) -> Self {
         let mut process = command
             .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
+            .stderr(stderr)
             .spawn()
             .unwrap();
         let stdout = BufReader::new(process.stdout.take().unwrap());
@@ -230,9 +234,13 @@ impl RunningCommand {
     }
 
     #[cfg(unix)]
+    pub(crate) fn id(&self) -> rustix::process::Pid {
+        rustix::process::Pid::from_child(&self.process)
+    }
+
+    #[cfg(unix)]
     pub(crate) fn signal(&self, signal: rustix::process::Signal) {
-        let pid = rustix::process::Pid::from_child(&self.process);
-        rustix::process::kill_process(pid, signal).unwrap();
+        rustix::process::kill_process(self.id(), signal).unwrap();
     }
 
     /// Waits for the process to exit, and returns its exit code and standard error. Terminates the
@@ -247,12 +255,9 @@ impl RunningCommand {
             }
         };
         let mut stderr = String::new();
-        self.process
-            .stderr
-            .as_mut()
-            .unwrap()
-            .read_to_string(&mut stderr)
-            .unwrap();
+        if let Some(pipe) = &mut self.process.stderr {
+            pipe.read_to_string(&mut stderr).unwrap();
+        }
         (code, stderr)
     }
 

@@ -1,0 +1,122 @@
+//! `run` while its standard error, or the input of its helper, is a full pipe.
+
+use std::{
+    fs::{self, File},
+    io::{ErrorKind, PipeReader, Read, Write, pipe},
+    os::fd::AsFd,
+    process::Command,
+};
+
+use rustix::{
+    io::ioctl_fionbio,
+    process::{Pid, Signal, kill_process},
+};
+
+use crate::{
+    descendants::state,
+    run::is_alive,
+    support::{RunningCommand, TestCli, wait_until},
+};
+
+const JOB: &str = "echo $$; exec sleep 200";
+
+#[test]
+fn the_command_is_stopped_after_a_loss_and_a_late_reader_gets_all_messages() {
+    let cli = TestCli::start();
+    let mut command = cli.with_default_timeout(&["run", "a", "--ttl=3s", "--wait=30s", "--json"]);
+    command.args(["--", "sh", "-c", JOB]);
+    let (mut running, mut log) = start_with_full_log(command);
+    let group = running.next_line();
+    for server in cli.servers.iter() {
+        server.cmd::<()>(&["SET", "a", "another"]).unwrap();
+    }
+    wait_until("the command has ended", || !is_alive(&group));
+
+    let mut text = String::new();
+    log.read_to_string(&mut text).unwrap();
+    let lines: Vec<_> = text.trim_start().lines().collect();
+    let [.., notice, outcome] = lines[..] else {
+        panic!("{lines:?}");
+    };
+    assert!(notice.ends_with("stopping the command"), "{lines:?}");
+    assert!(outcome.contains(r#""outcome":"lost""#), "{lines:?}");
+    assert_eq!(running.wait().0, Some(76));
+}
+
+#[test]
+fn sigterm_releases_the_lock_and_ends_redlock() {
+    let cli = TestCli::start();
+    // `redlock` reports that the command has exited with 0 after a signal.
+    let script = "trap 'exit 0' TERM; exec 2>/dev/null; echo; while :; do sleep 0.01; done";
+    let mut command = cli.command(&["run", "a", "--ttl=10m", "--grace=500ms"]);
+    command.args(["--", "sh", "-c", script]);
+    let (mut running, _log) = start_with_full_log(command);
+    running.next_line();
+    running.signal(Signal::TERM);
+    wait_until("redlock has exited", || state(running.id()) == Some('Z'));
+    assert_eq!(running.wait().0, Some(0));
+    cli.assert_holder("a", None);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_command_is_stopped_after_a_notice_about_a_failing_node() {
+    let cli = TestCli::start();
+    cli.servers[0].stop();
+    // The node is reported after a few seconds, long before the maximum hold time.
+    let mut command = cli.with_default_timeout(&["run", "a", "--ttl=7s", "--max-hold=25s"]);
+    command.args(["--grace=1s", "--wait=30s", "--", "sh", "-c", JOB]);
+    let (mut running, mut log) = start_with_full_log(command);
+    let group = running.next_line();
+    wait_until("the command has ended", || !is_alive(&group));
+
+    let mut text = String::new();
+    log.read_to_string(&mut text).unwrap();
+    let text = text.trim_start();
+    assert!(text.starts_with("redlock: requests to a node"), "{text}");
+    assert_eq!(running.wait().0, Some(76), "{text}");
+}
+
+#[test]
+fn a_suspended_helper_delays_neither_a_signal_nor_the_release() {
+    let cli = TestCli::start();
+    let script = "trap 'echo supervised' WINCH; echo $$; while :; do sleep 0.01; done";
+    let args = ["run", "a", "--ttl=10m", "--", "sh", "-c", script];
+    let mut running = RunningCommand::start(&mut cli.command(&args));
+    let command = running.next_line();
+    // `redlock` forwards signals only after it has finished starting the command.
+    running.signal(Signal::WINCH);
+    assert_eq!(running.next_line(), "supervised");
+    let id = running.id();
+    let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children")).unwrap();
+    let helper = children.split_whitespace().find(|id| *id != command);
+    let helper = Pid::from_raw(helper.unwrap().parse().unwrap()).unwrap();
+    kill_process(helper, Signal::STOP).unwrap();
+    wait_until("the helper is suspended", || state(helper) == Some('T'));
+    let input = format!("/proc/{helper}/fd/0");
+    fill(&mut File::options().write(true).open(input).unwrap());
+
+    running.signal(Signal::TERM);
+    wait_until("redlock has exited", || state(id) == Some('Z'));
+    assert_eq!(running.wait().0, Some(143));
+    cli.assert_holder("a", None);
+}
+
+/// Starts a command whose standard error is a full pipe. Returns the other end of the pipe, too.
+fn start_with_full_log(mut command: Command) -> (RunningCommand, PipeReader) {
+    let (reader, mut writer) = pipe().unwrap();
+    fill(&mut writer);
+    (RunningCommand::with_stderr(&mut command, writer), reader)
+}
+
+/// Writes line breaks to a pipe until the next write would block.
+fn fill(pipe: &mut (impl Write + AsFd)) {
+    ioctl_fionbio(&*pipe, true).unwrap();
+    loop {
+        if let Err(error) = pipe.write(b"\n") {
+            assert_eq!(error.kind(), ErrorKind::WouldBlock);
+            break;
+        }
+    }
+    ioctl_fionbio(&*pipe, false).unwrap();
+}
