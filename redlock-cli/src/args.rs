@@ -184,8 +184,8 @@ pub(crate) struct Extend {
 /// If `redlock` itself is killed, the group gets SIGKILL at once.
 ///
 /// On Linux, the same applies to descendants in other process groups, such as `timeout`. Those in
-/// other sessions, as with `su -c`, are also stopped, except a daemon that has left its parent. If
-/// `redlock` is killed, orphans in other groups can survive.
+/// other sessions, as with `su -c`, get no forwarded signals. They are stopped too, except a daemon
+/// that has left its parent. If `redlock` is killed, orphans in other groups can survive.
 ///
 /// The command gets these environment variables: REDLOCK_RESOURCE, the name of the lock;
 /// REDLOCK_TOKEN; REDLOCK_DEADLINE, when the lock ends if it is not renewed, as it was at the

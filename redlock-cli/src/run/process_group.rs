@@ -39,7 +39,8 @@ use crate::args::Run;
 /// is killed.
 ///
 /// On Linux, this includes the descendants in other groups, such as the one that `timeout` starts.
-/// From the first signal to stop, it also includes other sessions, except those of daemons.
+/// From the first signal to stop, it also includes other sessions, except those of daemons. They
+/// are stopped with the rest, but get no forwarded signals.
 #[derive(Debug)]
 pub(super) struct ProcessGroup {
     /// The group ID, which is also the command's process ID. On Linux, the command is reaped last,
@@ -65,6 +66,13 @@ pub(super) struct ProcessGroup {
 pub(super) enum Exit {
     Code(u8),
     Signal(i32),
+}
+
+/// Which processes of the command get a signal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scope {
+    ThisSession,
+    AllSessions,
 }
 
 impl ProcessGroup {
@@ -141,7 +149,8 @@ impl ProcessGroup {
         }
     }
 
-    /// Sends a signal to all processes of the command.
+    /// Sends a signal to the processes of the command in this session. A worker may run its task in
+    /// another session, in order to finish it after the signal.
     pub(super) fn forward(&mut self, number: i32) {
         let Some(signal) = Signal::from_named_raw(number) else {
             return;
@@ -151,11 +160,7 @@ impl ProcessGroup {
         {
             terminal.offer();
         }
-        self.signal(signal);
-        if STOP_SIGNALS.contains(&signal) {
-            // A stopped process receives the signal only after it continues.
-            self.signal(Signal::CONT);
-        }
+        self.signal(signal, Scope::ThisSession);
     }
 
     /// Waits for the processes that an ended command has left, at most until the deadline.
@@ -179,14 +184,14 @@ impl ProcessGroup {
     /// Sends SIGTERM, and SIGKILL at the deadline. Returns whether all processes have ended. If
     /// not, some cannot be killed, and may still do their work.
     pub(super) async fn stop(&mut self, runtime: &dyn Runtime, deadline: Moment) -> bool {
-        self.forward(Signal::TERM.as_raw());
+        self.signal(Signal::TERM, Scope::AllSessions);
         if self.ends_before(runtime, deadline).await {
             return true;
         }
         let limit = runtime.now().after(KILL_TIMEOUT);
         // Repeat the signal, because it can miss a process that has just started in another group.
         while runtime.now() < limit {
-            self.signal(Signal::KILL);
+            self.signal(Signal::KILL, Scope::AllSessions);
             let next = runtime.now().after(STOP_CHECK_INTERVAL);
             if self.ends_before(runtime, next).await {
                 return true;
@@ -270,7 +275,7 @@ impl ProcessGroup {
                 Some(true) => {
                     // The check may have missed a process that started during it. After SIGKILL, no
                     // new one can start in the group.
-                    self.signal(Signal::KILL);
+                    self.signal(Signal::KILL, Scope::AllSessions);
                     return self.descendants.have_ended(self.id) == Some(true);
                 }
                 Some(false) => return false,
@@ -294,17 +299,17 @@ impl ProcessGroup {
         let needs_terminal = signal == Signal::TTIN.as_raw() || signal == Signal::TTOU.as_raw();
         if needs_terminal {
             if terminal.give() {
-                self.signal(Signal::CONT);
+                self.signal(Signal::CONT, Scope::ThisSession);
             } else {
                 let _ = unblock_signals(|| kill_current_process_group(Signal::TTIN));
             }
         } else if getsid(None) == Ok(getpgrp()) {
             // There is no shell that could continue the job, so Ctrl-Z has no effect.
-            self.signal(Signal::CONT);
+            self.signal(Signal::CONT, Scope::ThisSession);
         } else {
             // Ctrl-Z has reached only one group. The others must not work without renewals.
             #[cfg(target_os = "linux")]
-            for process in self.descendants.search(self.id).outside {
+            for process in self.descendants.search(self.id).in_other_groups {
                 process.signal(Signal::TSTP);
             }
             terminal.take_back();
@@ -325,7 +330,7 @@ impl ProcessGroup {
         true
     }
 
-    fn signal(&mut self, signal: Signal) {
+    fn signal(&mut self, signal: Signal, scope: Scope) {
         if self.has_ended {
             return;
         }
@@ -344,8 +349,18 @@ impl ProcessGroup {
         // This fails if the processes have ended since the last check.
         let _ = kill_process_group(self.id, signal);
         #[cfg(target_os = "linux")]
-        for process in found.outside {
+        for process in found.in_other_groups {
             process.signal(signal);
+        }
+        #[cfg(target_os = "linux")]
+        if scope == Scope::AllSessions {
+            for process in found.in_other_sessions {
+                process.signal(signal);
+            }
+        }
+        if STOP_SIGNALS.contains(&signal) {
+            // A stopped process receives the signal only after it continues.
+            self.signal(Signal::CONT, scope);
         }
     }
 }
@@ -354,7 +369,7 @@ impl Drop for ProcessGroup {
     /// Kills any remaining processes, so that they do not run without the lock after a panic.
     fn drop(&mut self) {
         if self.is_alive() {
-            self.signal(Signal::KILL);
+            self.signal(Signal::KILL, Scope::AllSessions);
         }
         // End the watchdog first: once the command is reaped, another group may get its id.
         self.watchdog = None;

@@ -71,20 +71,27 @@ struct ProcessTable {
 }
 
 /// The running processes of a command.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) all: Vec<Identity>,
-    /// Those that a signal to the command's group does not reach.
-    pub(super) outside: Vec<Identity>,
+    /// Those in this session that a signal to the command's group does not reach.
+    pub(super) in_other_groups: Vec<Identity>,
+    pub(super) in_other_sessions: Vec<Identity>,
 }
 
 impl Found {
-    fn new(running: &[Process], group: Pid) -> Self {
-        let outside = running.iter().filter(|p| p.group != group.as_raw_pid());
-        Self {
-            all: running.iter().map(|process| process.identity).collect(),
-            outside: outside.map(|process| process.identity).collect(),
+    fn new(running: &[Process], processes: &[Process], group: Pid) -> Self {
+        let session = this_process(processes).map(|this| this.session);
+        let mut found = Self::default();
+        for process in running {
+            found.all.push(process.identity);
+            if Some(process.session) != session {
+                found.in_other_sessions.push(process.identity);
+            } else if process.group != group.as_raw_pid() {
+                found.in_other_groups.push(process.identity);
+            }
         }
+        found
     }
 }
 
@@ -113,14 +120,15 @@ impl Descendants {
             let known = self.sessions.len();
             self.sessions.extend(children.map(|child| child.session));
             if self.sessions.len() == known {
-                return Found::new(&running, group);
+                return Found::new(&running, &processes, group);
             }
         }
     }
 
     /// The running processes of the command.
     pub(super) fn search(&self, group: Pid) -> Found {
-        Found::new(&self.running(&ProcessTable::read().processes, group), group)
+        let processes = ProcessTable::read().processes;
+        Found::new(&self.running(&processes, group), &processes, group)
     }
 
     /// Whether only zombies are left of the command; `None` if that is unknown. May miss a process
@@ -139,13 +147,13 @@ impl Descendants {
 
     /// Selects the running processes of the command, parents before their children.
     fn running(&self, processes: &[Process], group: Pid) -> Vec<Process> {
-        let own_id = getpid().as_raw_pid();
-        let Some(this) = processes.iter().find(|p| p.identity.id == own_id) else {
+        let Some(this) = this_process(processes) else {
             return Vec::new();
         };
         let mut rest = processes.to_vec();
         rest.retain(|process| !self.older.contains(&process.identity));
-        let is_root = |p: &mut Process| p.parent == own_id || p.group == group.as_raw_pid();
+        let is_root =
+            |p: &mut Process| p.parent == this.identity.id || p.group == group.as_raw_pid();
         let mut found: Vec<_> = rest.extract_if(.., is_root).collect();
         let mut next = 0;
         while let Some(parent) = found.get(next).map(|process| process.identity.id) {
@@ -270,6 +278,11 @@ impl Process {
     fn is_unchanged(self) -> bool {
         Self::read(self.identity.id).is_ok_and(|now| now == self)
     }
+}
+
+fn this_process(processes: &[Process]) -> Option<&Process> {
+    let id = getpid().as_raw_pid();
+    processes.iter().find(|process| process.identity.id == id)
 }
 
 /// Whether `/proc` may be mounted so that it hides processes of other users.
