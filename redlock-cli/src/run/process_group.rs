@@ -52,6 +52,8 @@ pub(super) struct ProcessGroup {
     /// Whether all processes have ended. Then the id may belong to another group, which must not
     /// get signals.
     has_ended: bool,
+    /// Whether this process has forwarded SIGINT. Then an end by SIGINT does not indicate Ctrl-C.
+    has_forwarded_interrupt: bool,
     /// `None` without a terminal.
     terminal: Option<Terminal>,
     /// `None` without a shell.
@@ -144,7 +146,8 @@ impl ProcessGroup {
     /// command was in the foreground, nothing else got the signal.
     pub(super) fn pass_on_interrupt(&self) {
         let is_interrupted = self.status == Some(Exit::Signal(Signal::INT.as_raw()));
-        if is_interrupted && self.terminal.as_ref().is_some_and(Terminal::is_given) {
+        let has_terminal = self.terminal.as_ref().is_some_and(Terminal::is_given);
+        if is_interrupted && has_terminal && !self.has_forwarded_interrupt {
             let _ = kill_current_process_group(Signal::INT);
         }
     }
@@ -160,6 +163,7 @@ impl ProcessGroup {
         {
             terminal.offer();
         }
+        self.has_forwarded_interrupt |= signal == Signal::INT;
         self.signal(signal, Scope::ThisSession);
     }
 
@@ -230,6 +234,7 @@ impl ProcessGroup {
             child_changed,
             status: None,
             has_ended: false,
+            has_forwarded_interrupt: false,
             terminal,
             watchdog,
             notices: notices.clone(),

@@ -11,8 +11,8 @@ use rustix::{
 pub(super) fn reap_orphans(is_adopted: impl Fn(Pid) -> bool) -> bool {
     let this = getpid();
     loop {
-        let children = fs::read_to_string(format!("/proc/{this}/task/{this}/children"));
-        // Old kernels do not have this file.
+        let children = fs::read_to_string(format!("/proc/self/task/{this}/children"));
+        // The file is missing on old kernels, and if `/proc` belongs to another PID namespace.
         let Ok(children) = children else { return true };
         let ids = children
             .split_whitespace()

@@ -182,3 +182,17 @@ fn ctrl_c_ends_the_command_and_its_script() {
         cli.assert_holder("a", None);
     }
 }
+
+#[test]
+fn sigint_for_redlock_alone_does_not_interrupt_its_script() {
+    let cli = TestCli::start();
+    // With these handlers, the command ends by SIGINT only after another forwarded signal.
+    let delayed = "$SIG{INT} = sub { kill TERM => getppid }; \
+                   $SIG{TERM} = sub { $SIG{INT} = q(DEFAULT); kill INT => $$ };";
+    for handlers in ["", delayed] {
+        let job = format!("perl -e '{handlers} kill INT => getppid; sleep 1 for 1..100'");
+        let script = format!("\"$REDLOCK\" run $TIMEOUT a$$ -- {job}; [ $? = 130 ] && exit 7");
+        let (mut running, _keyboard) = start_in_terminal(&cli, &script);
+        assert_eq!(running.wait().0, Some(7), "{script}");
+    }
+}
