@@ -29,7 +29,7 @@ jobs:
       TARGET_CC: musl-gcc
       CARGO_PROFILE_RELEASE_STRIP: symbols
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: sudo apt-get update && sudo apt-get install -y musl-tools redis-server
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target "$TARGET"
       - run: cargo build --locked --release -p redlock-cli --target "$TARGET"
@@ -40,8 +40,15 @@ jobs:
           test "$(./redlock --version)" = "redlock ${GITHUB_REF_NAME#v}"
           sudo systemctl start redis-server
           REDLOCK_NODES=redis://localhost ./redlock run release -- true
-      - run: tar czf "redlock-$TARGET.tar.gz" --owner 0 --group 0 redlock LICENSE-APACHE LICENSE-MIT
-      - uses: actions/upload-artifact@v4
+      - name: Collect the licence notices of the dependencies
+        working-directory: redlock-cli
+        run: |
+          cargo install cargo-bundle-licenses@VERSION --locked
+          cargo bundle-licenses --format yaml --output ../THIRD-PARTY-LICENSES.yml
+      - run: >-
+          tar czf "redlock-$TARGET.tar.gz" --owner 0 --group 0
+          redlock LICENSE-APACHE LICENSE-MIT THIRD-PARTY-LICENSES.yml
+      - uses: actions/upload-artifact@v7
         with:
           name: redlock-${{ matrix.target }}
           path: redlock-${{ matrix.target }}.tar.gz
@@ -53,7 +60,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           pattern: redlock-*
           merge-multiple: true
@@ -69,11 +76,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo install mdbook@0.5.2 --locked
       - run: scripts/docs
-      - uses: actions/upload-pages-artifact@v3
+      - uses: actions/upload-pages-artifact@v5
         with:
           path: target/book
 
@@ -89,4 +96,4 @@ jobs:
       url: ${{ steps.deploy.outputs.page_url }}
     steps:
       - id: deploy
-        uses: actions/deploy-pages@v4
+        uses: actions/deploy-pages@v5
