@@ -37,6 +37,7 @@ impl SqliteNode {
         db.execute_batch(
             "BEGIN IMMEDIATE;
              CREATE TABLE IF NOT EXISTS locks (name TEXT PRIMARY KEY, token BLOB, expires INTEGER);
+             CREATE INDEX IF NOT EXISTS locks_by_expiry ON locks (expires);
              CREATE TABLE IF NOT EXISTS store (row INTEGER PRIMARY KEY, id BLOB);
              INSERT OR IGNORE INTO store VALUES (1, randomblob(16));
              COMMIT;",
@@ -106,6 +107,9 @@ fn vote(db: &Connection, request: &Request) -> Result<Option<Vote>, BoxError> {
         // A repeated acquire keeps the expiry.
         Operation::Acquire { fence: None, .. } if is_held => {}
         Operation::Acquire { ttl, fence: None } => {
+            // A holder that crashes leaves its row behind, and the name may never be used again.
+            let sweep = "DELETE FROM locks WHERE expires < ?1 AND typeof(token) = 'blob'";
+            db.execute(sweep, [now()])?;
             let insert = "INSERT OR REPLACE INTO locks VALUES (?1, ?2, ?3)";
             db.execute(insert, (name, request.token.as_bytes(), expiry(ttl)))?;
         }

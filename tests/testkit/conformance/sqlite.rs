@@ -12,6 +12,7 @@ use std::{
 
 use redlock_testkit::conformance::{Lacking, Subject};
 use redlocks::{
+    Redlock,
     node::{LockNode, Resource, Token, async_trait},
     runtime::{Runtime, TokioRuntime},
 };
@@ -93,6 +94,24 @@ impl Drop for Sqlite {
         // Ignore errors: any leftovers are in the system's temporary directory.
         let _ = fs::remove_dir_all(&self.folder);
     }
+}
+
+#[tokio::test]
+async fn a_grant_deletes_expired_locks_and_no_other_rows() {
+    let store = Sqlite::new();
+    let builder = Redlock::builder().node(store.node("locks.db"));
+    let redlock = builder.build().unwrap();
+    let rows = "INSERT INTO locks VALUES
+        ('expired', x'01', 1), ('held', x'02', 1e15), ('foreign', 'text', 1)";
+    store.connection().execute(rows, []).unwrap();
+
+    let _guard = redlock.lock("new").await.unwrap();
+
+    let select = "SELECT group_concat(name) FROM (SELECT name FROM locks ORDER BY name)";
+    let names = store
+        .connection()
+        .query_row(select, [], |row| row.get::<_, String>(0));
+    assert_eq!(names.unwrap(), "foreign,held,new");
 }
 
 redlock_testkit::conformance_tests! {
