@@ -29,6 +29,10 @@ fn main() -> process::ExitCode {
     let Cli { common, command } = Cli::parse();
     // rustls cannot choose if a build has two providers. This fails only if one is installed
     // already.
+    #[allow(
+        deprecated,
+        reason = "ring has no post-quantum algorithms, but is the simpler static build"
+    )]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let outcome = match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {

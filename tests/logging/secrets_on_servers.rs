@@ -206,8 +206,7 @@ async fn invalid_answers_show_no_secret<C: FromUrl>() {
 }
 
 async fn an_untrusted_certificate_shows_no_secret<C: FromUrl>() {
-    // This fails if another test has installed the provider.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    redlocks_tests::adapter::install_crypto_provider();
     let server = with_password().tls().start().unwrap();
     let search = Search::start();
     search.use_url::<C>(&server.url()).await;

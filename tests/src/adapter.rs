@@ -156,6 +156,7 @@ pub fn patient<C: Connection>(node: Node<C>) -> Node<C> {
 }
 
 /// Chooses ring. rustls cannot choose a provider by itself in a build with all features.
+#[allow(deprecated, reason = "ring builds faster")]
 pub fn install_crypto_provider() {
     // This fails if another test has installed it.
     let _ = rustls::crypto::ring::default_provider().install_default();

@@ -163,6 +163,7 @@ fn provider() -> Result<Arc<CryptoProvider>, ConfigError> {
     }
     let built_in: &[fn() -> CryptoProvider] = &[
         #[cfg(feature = "tls-ring")]
+        #[allow(deprecated, reason = "the program has chosen ring")]
         crypto::ring::default_provider,
         #[cfg(feature = "tls-aws-lc")]
         crypto::aws_lc_rs::default_provider,

@@ -37,6 +37,7 @@ pub fn fred_config(server: &Server) -> Config {
     }
 }
 
+#[allow(deprecated, reason = "ring builds faster")]
 fn trusting(certificate: &Path) -> TlsConnector {
     let mut trusted = RootCertStore::empty();
     let certificate = CertificateDer::from_pem_file(certificate).unwrap();

@@ -24,6 +24,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     {
         let error = opened.expect_err("there is no provider").to_string();
         assert!(error.contains("`tls-ring` and `tls-aws-lc`"), "{error}");
+        #[allow(deprecated, reason = "ring builds faster")]
         rustls::crypto::ring::default_provider()
             .install_default()
             .expect("there is no provider");
