@@ -10,7 +10,7 @@ use tokio::time::sleep;
 async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
-    // `run` drops the job at its next `.await` if the lock is lost.
+    // If the lock is lost, `run` drops the job the next time that it waits.
     redlock
         .lock("import")
         .run(async |_lease| import().await)

@@ -325,8 +325,11 @@ impl<G: LockGuard> Lock<G> {
     /// # }
     /// ```
     ///
-    /// The body runs only while the lock is held. If the lock is lost, the body is dropped at its
-    /// next `.await`. **Work that it has spawned continues**: see "Cancel safety" below.
+    /// If the lock is lost, the body is dropped the next time that it waits. **Work that it has
+    /// spawned continues**: see "Cancel safety" below.
+    ///
+    /// **An `.await` that need not wait stops nothing.** Between synchronous steps, call
+    /// `tokio::task::yield_now().await`.
     ///
     /// If the compiler reports "type annotations needed", name the error type in the body's last
     /// `Ok`:

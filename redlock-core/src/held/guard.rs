@@ -135,9 +135,11 @@ impl Guard {
         }
     }
 
-    /// Runs `body` only while the lock is held, and returns its output. If the lock is lost, the
-    /// body is dropped at its next `.await`. That stops no thread, task or process that it has
-    /// started.
+    /// Runs `body`, and returns its output. If the lock is lost, the body is dropped the next time
+    /// that it waits. That stops no thread, task or process that it has started.
+    ///
+    /// **An `.await` that need not wait stops nothing.** Between synchronous steps, call
+    /// [`check`](Self::check) or `tokio::task::yield_now().await`.
     ///
     /// Unlike [`Lock::run`](crate::Lock::run), this takes any future, and does not release the
     /// lock.
