@@ -58,12 +58,7 @@ async fn execute(common: &Common, command: &Command) -> Outcome {
             error => error,
         },
         #[cfg(unix)]
-        Command::Run(args) => {
-            return run::run(common, args).await.unwrap_or_else(|outcome| {
-                outcome.print_to_stderr(common.format());
-                outcome
-            });
-        }
+        Command::Run(args) => return run::run(common, args).await,
         Command::Unlock(args) => lock_commands::unlock(common, args).await,
         Command::Extend(args) => lock_commands::extend(common, args).await,
         Command::Status(args) => admin::status(common, args).await,

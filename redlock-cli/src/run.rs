@@ -31,8 +31,16 @@ use crate::{
     signals::Signals,
 };
 
-/// Runs the command and prints the outcome. The caller must print an `Err`, but not an `Ok`.
-pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome> {
+/// Runs the command, and prints the outcome on standard error.
+pub(crate) async fn run(common: &Common, args: &Run) -> Outcome {
+    try_run(common, args).await.unwrap_or_else(|error| {
+        error.print_to_stderr(common.format());
+        error
+    })
+}
+
+/// Prints the outcome with the notices. Fails without printing if it cannot ask for the lock.
+async fn try_run(common: &Common, args: &Run) -> Result<Outcome, Outcome> {
     let ttl = args.ttl.unwrap_or_else(|| default_ttl(args));
     let grace = args.grace.unwrap_or_else(|| MAX_DEFAULT_GRACE.min(ttl / 3));
     let lock_ttl = ttl_without_grace(ttl, grace)?;
@@ -56,8 +64,6 @@ pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome>
     let redlock = builder.build().map_err(Outcome::usage)?;
     let signals = Signals::terminating().and_then(|signals| signals.and(&OTHER_FORWARDED));
     let signals = signals.map_err(Outcome::failed)?;
-    // This second receiver also keeps the signals that `RunCommand` has handled.
-    let mut stop_requests = Signals::terminating().map_err(Outcome::failed)?;
     let mut command = RunCommand {
         args,
         runtime: TokioRuntime::new(),
@@ -70,15 +76,8 @@ pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome>
     let (Ok(outcome) | Err(outcome)) = command.run(&redlock).await;
     wait_for_slow_nodes(&redlock).await;
     let outcome = outcome.detail("resource", &*args.name);
-    // Wait for a slow reader of standard error, but at most for the grace after a signal to stop.
-    let stopped = async {
-        stop_requests.next().await;
-        tokio::time::sleep(grace).await;
-    };
-    tokio::select! {
-        () = notices.finish(outcome.clone(), common.format()) => {}
-        () = stopped => {}
-    }
+    let printed = notices.finish(outcome.clone(), common.format());
+    let _ = tokio::time::timeout(TIME_FOR_SLOW_READER, printed).await;
     Ok(outcome)
 }
 
@@ -432,6 +431,10 @@ const OTHER_FORWARDED: [Signal; 6] = [
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
 const LONGEST_DEFAULT_TTL: Duration = Duration::from_secs(60);
 const MAX_DEFAULT_GRACE: Duration = Duration::from_secs(5);
+
+/// How long the last messages may delay the exit. A supervisor needs the exit code even if the log
+/// is never read.
+const TIME_FOR_SLOW_READER: Duration = Duration::from_secs(5);
 const MIN_GRACE: Duration = Duration::from_millis(100);
 
 #[cfg(test)]

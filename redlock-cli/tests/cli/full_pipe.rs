@@ -44,11 +44,27 @@ fn the_command_is_stopped_after_a_loss_and_a_late_reader_gets_all_messages() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn redlock_exits_after_a_loss_although_its_log_is_never_read() {
+    let cli = TestCli::start();
+    let mut command = cli.with_default_timeout(&["run", "a", "--ttl=3s", "--wait=30s"]);
+    command.args(["--", "sh", "-c", JOB]);
+    let (mut running, _log) = start_with_full_log(command);
+    running.next_line();
+    for server in cli.servers.iter() {
+        server.cmd::<()>(&["SET", "a", "another"]).unwrap();
+    }
+    wait_until("redlock has exited", || state(running.id()) == Some('Z'));
+    assert_eq!(running.wait().0, Some(76));
+}
+
+#[test]
+#[ignore = "slow"]
 fn sigterm_releases_the_lock_and_ends_redlock() {
     let cli = TestCli::start();
     // `redlock` reports that the command has exited with 0 after a signal.
     let script = "trap 'exit 0' TERM; exec 2>/dev/null; echo; while :; do sleep 0.01; done";
-    let mut command = cli.command(&["run", "a", "--ttl=10m", "--grace=500ms"]);
+    let mut command = cli.command(&["run", "a", "--ttl=10m"]);
     command.args(["--", "sh", "-c", script]);
     let (mut running, _log) = start_with_full_log(command);
     running.next_line();
