@@ -43,7 +43,7 @@ jobs:
       - name: Collect the licence notices of the dependencies
         working-directory: redlock-cli
         run: |
-          cargo install cargo-bundle-licenses@VERSION --locked
+          cargo install cargo-bundle-licenses@5.0.0 --locked
           cargo bundle-licenses --format yaml --output ../THIRD-PARTY-LICENSES.yml
       - run: >-
           tar czf "redlock-$TARGET.tar.gz" --owner 0 --group 0
