@@ -9,6 +9,7 @@ use redlock_core::{ConfigError, Error, Redlock, RedlockBuilder};
 /// let one = redlocks::open("redis://127.0.0.1:6379")?;
 /// let three = redlocks::open(["redis://a", "redis://b", "redis://c"])?;
 /// let database = redlocks::open("postgres://app@db/shop")?; // needs the feature `postgres`
+/// let other = redlocks::open("mysql://app@db/shop")?; // needs the feature `mysql`
 /// # Ok(())
 /// # }
 /// ```
@@ -41,11 +42,11 @@ pub fn open<Kind>(urls: impl IntoUrls<Kind>) -> Result<Redlock, Error> {
 pub fn builder<Kind>(urls: impl IntoUrls<Kind>) -> Result<RedlockBuilder, Error> {
     let mut builder = Redlock::builder();
     for (index, url) in urls.into_urls().iter().enumerate() {
-        builder = if url.starts_with("postgres://") || url.starts_with("postgresql://") {
-            add_postgres(builder, url)
-                .map_err(|error| ConfigError::new(format!("node {}: {error}", index + 1)))?
-        } else {
-            add_redis(builder, url, index)?
+        let at_index = |error| ConfigError::new(format!("node {}: {error}", index + 1));
+        builder = match url.split_once("://") {
+            Some(("postgres" | "postgresql", _)) => add_postgres(builder, url).map_err(at_index)?,
+            Some(("mysql" | "mariadb", _)) => add_mysql(builder, url).map_err(at_index)?,
+            _ => add_redis(builder, url, index)?,
         };
     }
     Ok(builder)
@@ -91,6 +92,17 @@ fn add_postgres(_: RedlockBuilder, _: &str) -> Result<RedlockBuilder, Error> {
     Err(ConfigError::new("a PostgreSQL URL needs the feature `postgres`: enable it").into())
 }
 
+#[cfg(feature = "mysql")]
+fn add_mysql(builder: RedlockBuilder, url: &str) -> Result<RedlockBuilder, Error> {
+    let store = redlock_mysql::MySqlStore::open(url)?;
+    Ok(builder.node(redlock_records::RecordNode::new(store)))
+}
+
+#[cfg(not(feature = "mysql"))]
+fn add_mysql(_: RedlockBuilder, _: &str) -> Result<RedlockBuilder, Error> {
+    Err(ConfigError::new("a MySQL URL needs the feature `mysql`: enable it").into())
+}
+
 #[cfg(any(feature = "fred", feature = "redis-rs"))]
 fn add_redis(builder: RedlockBuilder, url: &str, index: usize) -> Result<RedlockBuilder, Error> {
     #[cfg(not(feature = "redis-rs"))]
@@ -106,7 +118,7 @@ fn add_redis(builder: RedlockBuilder, url: &str, index: usize) -> Result<Redlock
 fn add_redis(_: RedlockBuilder, _: &str, index: usize) -> Result<RedlockBuilder, Error> {
     let number = index + 1;
     let message = format!(
-        "node {number} has no PostgreSQL URL: for Redis, enable the feature `redis-rs` or `fred`"
+        "node {number} has no URL of a database: for Redis, enable the feature `redis-rs` or `fred`"
     );
     Err(ConfigError::new(message).into())
 }

@@ -19,6 +19,11 @@ pub use lock::Lock;
 pub use loss::LossSignal;
 pub use recipes::{Once, RwLock, Semaphore};
 pub use redlock::Redlock;
-#[cfg(any(feature = "fred", feature = "postgres", feature = "redis-rs"))]
+#[cfg(any(
+    feature = "fred",
+    feature = "mysql",
+    feature = "postgres",
+    feature = "redis-rs"
+))]
 pub use redlock::open;
 pub use reentrant::{Reentrant, ReentrantGuard};

@@ -160,7 +160,12 @@ impl Redlock {
 /// # Errors
 ///
 /// Any error from the async function, and [`Error::CannotBlock`].
-#[cfg(any(feature = "fred", feature = "postgres", feature = "redis-rs"))]
+#[cfg(any(
+    feature = "fred",
+    feature = "mysql",
+    feature = "postgres",
+    feature = "redis-rs"
+))]
 pub fn open<Kind>(urls: impl crate::IntoUrls<Kind>) -> Result<Redlock, Error> {
     Redlock::new(crate::builder(urls)?)
 }

@@ -104,7 +104,7 @@ impl SubscribeRequest {
 #[non_exhaustive]
 pub struct Request {
     /// What is locked. More than one resource only if the node supports
-    /// [`MultiLock`](crate::Capability::MultiLock): then all of them are changed together, or none.
+    /// [`MultiLock`](crate::Capability::MultiLock): then the token gets all of them, or none.
     pub resources: ResourceSet,
     /// The token of the holder. Each attempt to acquire a lock has a new one.
     pub token: Token,

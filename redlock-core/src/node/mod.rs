@@ -26,7 +26,8 @@ use crate::types::{KeyState, Notification, Resource, ResourceSet, Ticket, Token}
 /// table.
 ///
 /// Only three methods are required. The others belong to optional features: implement them, and
-/// report the feature in [`info`](Self::info).
+/// report the feature in [`info`](Self::info). For a store with compare-and-swap, the crate
+/// `redlock-records` does all of that.
 ///
 /// ```
 /// use std::{collections::HashMap, sync::Mutex};
@@ -81,7 +82,9 @@ use crate::types::{KeyState, Notification, Resource, ResourceSet, Ticket, Token}
 /// Mutual exclusion depends on these rules. The conformance suite of `redlock-testkit` tests all of
 /// them, except the one about repeated resets.
 ///
-/// * Each request is executed **atomically**.
+/// * Each request is executed **atomically**. A store without transactions may change several
+///   resources one by one. It then grants only if the token has all of them, and takes back the keys
+///   of an acquire that it refuses.
 /// * Repeating a request, as some client libraries do, is safe. Avoid it if you can: a repeated
 ///   acquire may leave a key behind for one TTL. A repeated [`reset`](Self::reset) must not delete
 ///   the next holder's lock.
@@ -93,7 +96,8 @@ use crate::types::{KeyState, Notification, Resource, ResourceSet, Ticket, Token}
 /// * A key belongs to its **token**, not to a connection or session. Any node of the store can
 ///   extend or release it with that token.
 /// * **Dropping the future** of a call leaves the connection usable and the outcome unknown. The
-///   store may still execute a dropped acquire, but not after the release that follows it.
+///   store may still execute a dropped acquire, but not after the release that follows it. If the
+///   node has given up on a silent connection, the acquire may come later, and stay for one TTL.
 /// * Tokens are arbitrary bytes and names are arbitrary text. Neither is ever inserted into a
 ///   script.
 ///
@@ -190,6 +194,8 @@ pub trait LockNode: Any + fmt::Debug + Send + Sync {
     /// While the program's runtime is blocked, a thread renews locks through that node, on a tokio
     /// runtime of its own. All clients share that thread, so the node must never block it. Without
     /// a backup, a long synchronous step can cost a lock.
+    ///
+    /// A node that never uses the program's runtime can return a clone of itself.
     fn backup(&self) -> Option<Arc<dyn LockNode>> {
         None
     }

@@ -1,0 +1,178 @@
+//! One connection. Each request is one statement, which commits itself.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use redlock_core::{FailureKind, NodeError, NodeInfo, async_trait};
+use redlock_records::{Record, RecordConnection, RecordKey, Snapshot, StoreTime};
+use sqlx::{
+    ConnectOptions, Executor, FromRow, MySqlConnection,
+    mysql::{MySqlConnectOptions, MySqlRow},
+};
+
+use crate::{
+    errors::{is_conflict, is_denied, is_table_missing, node_error},
+    settings::{SET_UP_SESSION, risks},
+    table::Table,
+};
+
+/// What all connections of a store share.
+pub(crate) struct Database {
+    pub(crate) label: String,
+    pub(crate) options: MySqlConnectOptions,
+    pub(crate) table: Table,
+    /// The risks that the latest connection has found.
+    pub(crate) info: Mutex<NodeInfo>,
+}
+
+pub(crate) struct Connection {
+    database: Arc<Database>,
+    server: MySqlConnection,
+}
+
+/// A row of [`Table::read`].
+type Row = (i64, bool, Option<Vec<u8>>, Option<Vec<u8>>);
+
+impl Connection {
+    /// Connects, and checks the server and the table. This writes nothing.
+    pub(crate) async fn open(database: Arc<Database>) -> Result<Self, NodeError> {
+        let server = match database.options.connect().await {
+            Ok(server) => server,
+            Err(sqlx::Error::Io(cause)) => {
+                return Err(database.error(FailureKind::Unreachable, cause));
+            }
+            Err(cause) => return Err(database.failed(&cause)),
+        };
+        let mut this = Self { database, server };
+        this.check().await?;
+        Ok(this)
+    }
+
+    /// Sets up the session, records the risks, and rejects a table that we cannot use.
+    async fn check(&mut self) -> Result<(), NodeError> {
+        let Self { database, server } = self;
+        let table = &database.table;
+        let failed = |cause| database.failed(&cause);
+        let variables = fetch(server, SET_UP_SESSION).await.map_err(failed)?;
+        let found: Vec<(String, String)> =
+            fetch(server, &table.describe()).await.map_err(failed)?;
+        if let Some((_, columns)) = found.first() {
+            if columns != Table::COLUMNS {
+                let cause = format!(
+                    "the table {table} has other columns than ours, or the role may not read \
+                     them: choose another name with `?table=`, or grant SELECT"
+                );
+                return Err(database.error(FailureKind::Misconfigured, cause));
+            }
+            // This checks the privileges. With only some of them, a lock could never be released.
+            for statement in [table.insert(), table.update(), table.sweep()] {
+                server.prepare(&statement).await.map_err(failed)?;
+            }
+        }
+        let engine = found.first().map(|(engine, _)| engine.as_str());
+        let info = risks(engine, &variables.into_iter().collect());
+        *database.info.lock().unwrap_or_else(PoisonError::into_inner) = info;
+        Ok(())
+    }
+
+    async fn create_table(&mut self) -> Result<(), NodeError> {
+        let table = &self.database.table;
+        match self.server.execute(&*table.create()).await {
+            Ok(_) => self.check().await,
+            Err(cause) if is_denied(&cause) => {
+                let cause = format!(
+                    "the role may not create the table {table}: grant CREATE, or let an \
+                     administrator run the output of `redlock sql`"
+                );
+                Err(self.database.error(FailureKind::Misconfigured, cause))
+            }
+            Err(cause) => Err(self.database.failed(&cause)),
+        }
+    }
+}
+
+#[async_trait]
+impl RecordConnection for Connection {
+    async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot, NodeError> {
+        let Self { database, server } = self;
+        let mut rows = fetch::<Row>(server, &database.table.read(keys)).await;
+        if rows.as_ref().is_err_and(is_table_missing) {
+            rows = fetch(server, &Table::read_nothing()).await;
+        }
+        let rows = rows.map_err(|cause| database.failed(&cause))?;
+        let Some(&(now, true, ..)) = rows.first() else {
+            let cause = "the server is read-only: connect to the primary";
+            return Err(database.error(FailureKind::Rejected, cause));
+        };
+        let record = |(.., key, data): Row| Some((RecordKey::parse(key?)?, data?));
+        let records = rows.into_iter().filter_map(record);
+        Ok(Snapshot::new(StoreTime::from_micros(now), records))
+    }
+
+    async fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> Result<bool, NodeError> {
+        let table = &self.database.table;
+        let statement = old.map_or_else(|| table.insert(), |_| table.update());
+        let mut query = sqlx::query(&statement)
+            .bind(&new.data)
+            .bind(new.keep_until.as_micros())
+            .bind(new.key.as_str().as_bytes());
+        if let Some(old) = old {
+            query = query.bind(old);
+        }
+        match query.execute(&mut self.server).await {
+            Ok(result) => Ok(result.rows_affected() == 1),
+            Err(cause) if is_conflict(&cause) => Ok(false),
+            // Nothing was written, so the node reads again.
+            Err(cause) if is_table_missing(&cause) => self.create_table().await.map(|()| false),
+            Err(cause) => Err(self.database.failed(&cause)),
+        }
+    }
+
+    async fn keys(
+        &mut self,
+        after: Option<&RecordKey>,
+        limit: u32,
+    ) -> Result<Vec<RecordKey>, NodeError> {
+        let statement = self.database.table.keys();
+        let after = after.map_or("", RecordKey::as_str).as_bytes();
+        let query = sqlx::query_scalar::<_, Vec<u8>>(&statement);
+        let query = query.bind(after).bind(limit);
+        match query.fetch_all(&mut self.server).await {
+            Ok(keys) => Ok(keys.iter().filter_map(RecordKey::parse).collect()),
+            Err(cause) if is_table_missing(&cause) => Ok(Vec::new()),
+            Err(cause) => Err(self.database.failed(&cause)),
+        }
+    }
+
+    async fn sweep(&mut self, limit: u32) -> Result<u64, NodeError> {
+        let statement = self.database.table.sweep();
+        let query = sqlx::query(&statement).bind(limit);
+        match query.execute(&mut self.server).await {
+            Ok(result) => Ok(result.rows_affected()),
+            Err(cause) if is_conflict(&cause) || is_table_missing(&cause) => Ok(0),
+            Err(cause) => Err(self.database.failed(&cause)),
+        }
+    }
+
+    async fn close(self: Box<Self>) {
+        let _ = sqlx::Connection::close(self.server).await;
+    }
+}
+
+impl Database {
+    fn error(&self, kind: FailureKind, cause: impl ToString) -> NodeError {
+        NodeError::new(&*self.label, kind).with_source(cause.to_string())
+    }
+
+    fn failed(&self, cause: &sqlx::Error) -> NodeError {
+        node_error(&self.label, cause)
+    }
+}
+
+/// Runs a statement without preparing it, which would cost a round trip.
+async fn fetch<T>(server: &mut MySqlConnection, statement: &str) -> sqlx::Result<Vec<T>>
+where
+    T: for<'r> FromRow<'r, MySqlRow>,
+{
+    let rows = server.fetch_all(statement).await?;
+    rows.iter().map(T::from_row).collect()
+}

@@ -1,0 +1,48 @@
+//! Interprets the errors of the server and of the driver.
+
+use redlock_core::{FailureKind, NodeError};
+use sqlx::{Error, mysql::MySqlDatabaseError};
+
+/// Converts an error. Its cause becomes text, because the types of sqlx are not part of our API.
+pub(crate) fn node_error(label: &str, cause: &Error) -> NodeError {
+    let kind = match (cause, number(cause)) {
+        (_, Some(number)) if MISCONFIGURED.contains(&number) => FailureKind::Misconfigured,
+        (_, Some(_)) => FailureKind::Rejected,
+        (Error::Io(_), _) => FailureKind::Closed,
+        (Error::Configuration(_) | Error::Tls(_), _) => FailureKind::Misconfigured,
+        _ => FailureKind::Other,
+    };
+    let text = match cause {
+        Error::Database(of_server) => of_server.to_string(),
+        other => other.to_string(),
+    };
+    NodeError::new(label, kind).with_source(text)
+}
+
+/// Whether another statement came first. The server has then rolled ours back.
+pub(crate) fn is_conflict(error: &Error) -> bool {
+    number(error).is_some_and(|number| [DUPLICATE_KEY, DEADLOCK, RECORD_CHANGED].contains(&number))
+}
+
+pub(crate) fn is_table_missing(error: &Error) -> bool {
+    number(error) == Some(NO_SUCH_TABLE)
+}
+
+pub(crate) fn is_denied(error: &Error) -> bool {
+    number(error) == Some(TABLE_ACCESS_DENIED)
+}
+
+fn number(error: &Error) -> Option<u16> {
+    let error: &MySqlDatabaseError = error.as_database_error()?.try_downcast_ref()?;
+    Some(error.number())
+}
+
+// These numbers are from the "Server Error Message Reference" of MySQL.
+const RECORD_CHANGED: u16 = 1020;
+const DUPLICATE_KEY: u16 = 1062;
+const TABLE_ACCESS_DENIED: u16 = 1142;
+const NO_SUCH_TABLE: u16 = 1146;
+const DEADLOCK: u16 = 1213;
+
+/// A login, a privilege, a database or a column is wrong, or the server demands TLS.
+const MISCONFIGURED: [u16; 9] = [1044, 1045, 1049, 1054, 1130, 1142, 1143, 1698, 3159];

@@ -1,0 +1,79 @@
+use std::sync::{Arc, Mutex, PoisonError};
+
+use redlock_core::{Error, NodeError, NodeInfo, async_trait};
+use redlock_records::{RecordConnection, RecordStore};
+
+use crate::{
+    connection::{Connection, Database},
+    options,
+    table::Table,
+};
+
+/// A table of MySQL or MariaDB that stores locks. Pass it to
+/// [`RecordNode::new`](redlock_records::RecordNode::new).
+///
+/// The first lock creates the table. Until then, reads find no locks, and write nothing.
+#[derive(Clone, derive_more::Debug)]
+#[debug("MySqlStore({})", _0.label)]
+pub struct MySqlStore(Arc<Database>);
+
+impl MySqlStore {
+    /// Creates a store from a URL as sqlx writes it: `mysql://user:password@host:3306/database`. It
+    /// connects when a lock needs it.
+    ///
+    /// | parameter | meaning |
+    /// |---|---|
+    /// | `table` | the name of the table; default: `redlocks` |
+    /// | `ssl-mode` | `disabled`, `preferred` (the default), `required`, `verify_ca` or `verify_identity` |
+    /// | `ssl-ca`, `ssl-cert`, `ssl-key` | the PEM files of a private authority and a client certificate |
+    /// | `socket` | the path of a Unix socket |
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] if the URL is invalid, has a parameter that sqlx does not know, or demands TLS
+    /// without the feature `tls-ring` or `tls-aws-lc`. The message does not contain the URL.
+    pub fn open(url: impl AsRef<str>) -> Result<Self, Error> {
+        let (options, table) = options::parse(url.as_ref())?;
+        let server = match options.get_socket() {
+            Some(socket) => socket.display().to_string(),
+            None => format!("{}:{}", options.get_host(), options.get_port()),
+        };
+        let mut label = format!("{server}/{}", options.get_database().unwrap_or_default());
+        if table.to_string() != Table::DEFAULT {
+            label += &format!(".{table}");
+        }
+        let info = Mutex::default();
+        Ok(Self(Arc::new(Database {
+            label,
+            options,
+            table,
+            info,
+        })))
+    }
+
+    /// The statement that creates the table, for your migrations. The store runs it by itself if its
+    /// role has the privilege `CREATE`.
+    #[must_use]
+    pub fn setup_sql(&self) -> String {
+        self.0.table.create() + ";\n"
+    }
+}
+
+#[async_trait]
+impl RecordStore for MySqlStore {
+    fn label(&self) -> &str {
+        &self.0.label
+    }
+
+    async fn connect(&self) -> Result<Box<dyn RecordConnection>, NodeError> {
+        Ok(Box::new(Connection::open(Arc::clone(&self.0)).await?))
+    }
+
+    fn info(&self) -> NodeInfo {
+        self.0
+            .info
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+}

@@ -1,0 +1,90 @@
+//! Records in memory, and requests for tests.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use redlock_core::{
+    FailureKind, Fence, NodeError, Operation, Request, Resource, ResourceSet, Token, Ttl,
+};
+
+use crate::{Record, RecordKey, Snapshot, StoreTime};
+
+pub(crate) const TTL: Duration = Duration::from_secs(10);
+
+/// The data and the clock of a store.
+pub(crate) struct Table {
+    pub(crate) now: StoreTime,
+    pub(crate) records: BTreeMap<RecordKey, Record>,
+}
+
+impl Default for Table {
+    fn default() -> Self {
+        Self {
+            now: StoreTime::from_micros(1_000_000_000_000_000),
+            records: BTreeMap::new(),
+        }
+    }
+}
+
+impl Table {
+    pub(crate) fn read(&self, keys: &[RecordKey]) -> Snapshot {
+        let found = keys.iter().filter_map(|key| self.records.get(key));
+        Snapshot::new(
+            self.now,
+            found.map(|record| (record.key.clone(), record.data.clone())),
+        )
+    }
+
+    pub(crate) fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> bool {
+        let is_unchanged = self.records.get(&new.key).map(|record| &*record.data) == old;
+        if is_unchanged {
+            self.records.insert(new.key.clone(), new.clone());
+        }
+        is_unchanged
+    }
+
+    pub(crate) fn keys(&self, after: Option<&RecordKey>, limit: u32) -> Vec<RecordKey> {
+        let later = self.records.keys().filter(|key| Some(*key) > after);
+        later.take(limit as usize).cloned().collect()
+    }
+
+    pub(crate) fn sweep(&mut self, limit: u32) -> u64 {
+        let mut deleted = 0;
+        self.records.retain(|_, record| {
+            let is_due = record.keep_until < self.now && deleted < limit;
+            deleted += u32::from(is_due);
+            !is_due
+        });
+        deleted.into()
+    }
+
+    pub(crate) fn advance(&mut self, time: Duration) {
+        self.now = self.now.after(time);
+    }
+}
+
+pub(crate) fn name(name: &str) -> Resource {
+    Resource::new(name).unwrap()
+}
+
+/// A request about one resource for each letter of `names`.
+pub(crate) fn request(names: &str, token: &str, operation: Operation) -> Request {
+    let names = names.chars().map(|letter| name(&letter.to_string()));
+    let token = Token::from_bytes(token).unwrap();
+    Request::new(ResourceSet::new(names).unwrap(), token, operation)
+}
+
+pub(crate) fn acquire(fence: Option<Fence>) -> Operation {
+    let ttl = Ttl::new(TTL).unwrap();
+    Operation::Acquire { ttl, fence }
+}
+
+pub(crate) fn extend() -> Operation {
+    let ttl = Ttl::new(TTL).unwrap();
+    Operation::Extend { ttl }
+}
+
+pub(crate) const RELEASE: Operation = Operation::Release { notify: true };
+
+pub(crate) fn closed() -> NodeError {
+    NodeError::new("store", FailureKind::Closed)
+}

@@ -1,0 +1,266 @@
+//! Runs the requests of a node on the library's thread: [`RecordNode`].
+
+mod pool;
+#[cfg(test)]
+mod tests;
+mod turns;
+
+use std::{
+    slice,
+    sync::{Arc, Mutex, MutexGuard, Once, PoisonError},
+    time::{Duration, Instant},
+};
+
+use futures::{FutureExt, future::BoxFuture};
+use redlock_core::{
+    Capability, Cursor, Delivery, FailureKind, KeyState, LockNode, LockPage, NodeError, NodeInfo,
+    Operation, Reply, Request, Resource, ResourceSet, RuntimeThread, ServerId, Ticket, Token,
+    async_trait,
+};
+use tokio::{runtime::Handle, sync::oneshot};
+
+use self::{pool::Pool, turns::Turns};
+use crate::{
+    rules::State,
+    session::{Result, Session},
+    store::{RecordConnection, RecordStore},
+    time::StoreTime,
+};
+
+/// A node that keeps its locks in a [`RecordStore`]. It supports fencing, several resources, queues,
+/// `list` and `reset`, and so every recipe. It has no notifications, so waiters poll.
+///
+/// It is meant for moderate load: each request is a read, and a swap for each resource that changes.
+///
+/// The node and its clones share up to four connections, and close those that are idle for a minute.
+/// All requests run on the library's thread. So locks are renewed while the program's runtime is
+/// blocked, and released after it has ended.
+///
+/// While it is used for locks, the node deletes old records every ten seconds. A fence counter stays
+/// for a week. Tokens grow as long as no client pauses for longer than that within an acquire.
+///
+/// # Cancel safety
+///
+/// A request that has begun runs to its end, and later ones about the same resource wait for it. But
+/// if the store does not answer a swap within five seconds, it may still execute it after the release.
+/// That key then stays for its TTL.
+#[derive(Clone, derive_more::Debug)]
+#[debug("RecordNode({})", self.label())]
+pub struct RecordNode(Arc<Inner>);
+
+struct Inner {
+    pool: Arc<Pool>,
+    turns: Turns,
+    thread: RuntimeThread,
+    /// Starts the task that closes idle connections.
+    first_request: Once,
+    /// The identity of the store. It has none before its first lock.
+    id: Mutex<Option<ServerId>>,
+    next_sweep: Mutex<Instant>,
+}
+
+impl RecordNode {
+    /// Creates a node for a store. It connects when a lock needs it.
+    #[must_use]
+    pub fn new(store: impl RecordStore) -> Self {
+        Self(Arc::new(Inner {
+            pool: Arc::new(Pool::new(store)),
+            turns: Turns::default(),
+            thread: RuntimeThread::default(),
+            first_request: Once::new(),
+            id: Mutex::default(),
+            next_sweep: Mutex::new(Instant::now()),
+        }))
+    }
+
+    /// Runs `work` on the thread, after all earlier work on these resources. Skips it if the caller
+    /// has gone by then.
+    async fn run<T: Send + 'static>(
+        &self,
+        changes: &[Resource],
+        work: impl for<'s> FnOnce(&'s mut Session<'_>) -> BoxFuture<'s, Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        let thread = self.thread()?;
+        let pool = Arc::clone(&self.0.pool);
+        let mut turn = self.0.turns.take(changes);
+        let (caller, answer) = oneshot::channel();
+        thread.spawn(async move {
+            turn.wait().await;
+            let mut connection = pool.get().await;
+            if caller.is_closed() {
+                return;
+            }
+            let mut session = Session::new(pool.store.label(), &mut connection);
+            let result = work(&mut session).await;
+            let result = result.map_err(|error| error.with_delivery(session.delivery()));
+            drop((connection, turn));
+            let _ = caller.send(result);
+        });
+        answer.await.map_err(|_| self.panicked())?
+    }
+
+    /// Returns the store's time, and the state of each resource.
+    async fn read(&self, names: &[Resource]) -> Result<(StoreTime, Vec<State>)> {
+        let names = names.to_vec();
+        self.run(&[], |session| {
+            async move { session.states(&names).await }.boxed()
+        })
+        .await
+    }
+
+    /// Opens a connection, and reads the identity of the store.
+    async fn identify(&self) -> Result<()> {
+        let node = self.clone();
+        // The time limit includes the wait for the pool, and needs the timers of the thread.
+        let task = self.thread()?.spawn(async move {
+            let read = node.run(&[], |session| session.identity().boxed());
+            node.0.pool.in_time(read).await
+        });
+        let id = task.await.map_err(|_| self.panicked())?;
+        *self.id() = id.map_err(|error| error.with_delivery(Delivery::NotSent))?;
+        Ok(())
+    }
+
+    /// Starts a sweep in the background, unless the last one began recently.
+    fn sweep_if_due(&self) {
+        let mut due = self
+            .0
+            .next_sweep
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        if *due <= now
+            && let Ok(thread) = self.thread()
+        {
+            *due = now + SWEEP_INTERVAL;
+            let pool = Arc::clone(&self.0.pool);
+            // Other requests get their turn between two batches. After an error, the next sweep
+            // does the rest.
+            thread.spawn(async move {
+                while pool
+                    .get()
+                    .await
+                    .sweep(SWEEP_BATCH)
+                    .await
+                    .is_ok_and(|count| count >= SWEEP_BATCH.into())
+                {}
+            });
+        }
+    }
+
+    fn thread(&self) -> Result<&Handle> {
+        let thread = self.0.thread.handle().map_err(|cause| {
+            let error = NodeError::new(self.label(), FailureKind::Other).with_source(cause);
+            error.with_delivery(Delivery::NotSent)
+        })?;
+        self.0.first_request.call_once(|| {
+            thread.spawn(Pool::close_idle_connections(Arc::downgrade(&self.0.pool)));
+        });
+        Ok(thread)
+    }
+
+    fn id(&self) -> MutexGuard<'_, Option<ServerId>> {
+        self.0.id.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn panicked(&self) -> NodeError {
+        NodeError::new(self.label(), FailureKind::Other).with_source("the store has panicked")
+    }
+}
+
+#[async_trait]
+impl LockNode for RecordNode {
+    fn label(&self) -> &str {
+        self.0.pool.store.label()
+    }
+
+    async fn call(&self, request: &Request) -> Result<Reply> {
+        let node = self.clone();
+        let own = request.clone();
+        self.run(request.resources.as_slice(), |session| {
+            Box::pin(async move {
+                // Without the identity, a store that is listed twice would have two votes.
+                let is_release = matches!(own.operation, Operation::Release { .. });
+                if node.id().is_none() && !is_release {
+                    let id = session.ensure_identity().await?;
+                    *node.id() = Some(id);
+                }
+                session.call(&own).await
+            })
+        })
+        .await
+        .inspect(|_| self.sweep_if_due())
+    }
+
+    async fn inspect(&self, resource: &Resource) -> Result<KeyState> {
+        let (now, states) = self.read(slice::from_ref(resource)).await?;
+        Ok(states[0].inspect(now))
+    }
+
+    async fn inspect_all(&self, resources: &ResourceSet) -> Result<Vec<KeyState>> {
+        let (now, states) = self.read(resources.as_slice()).await?;
+        Ok(states.iter().map(|state| state.inspect(now)).collect())
+    }
+
+    fn connect(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        (!self.0.pool.is_connected()).then(|| self.identify().boxed())
+    }
+
+    /// The node is its own backup, because it never uses the program's runtime.
+    fn backup(&self) -> Option<Arc<dyn LockNode>> {
+        Some(Arc::new(self.clone()))
+    }
+
+    fn info(&self) -> NodeInfo {
+        let info = self.0.pool.store.info().with_server_id(*self.id());
+        CAPABILITIES.into_iter().fold(info, NodeInfo::with)
+    }
+
+    async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<()> {
+        let names = resources.clone();
+        self.run(resources.as_slice(), move |session| {
+            Box::pin(async move {
+                for name in &names {
+                    session
+                        .change(name, |state, now| state.leave(ticket, now))
+                        .await?;
+                }
+                Ok(())
+            })
+        })
+        .await
+    }
+
+    async fn queue_length(&self, resource: &Resource) -> Result<usize> {
+        let (_, states) = self.read(slice::from_ref(resource)).await?;
+        Ok(states[0].queue.tickets().len())
+    }
+
+    async fn list(&self, prefix: &str, from: Option<&Cursor>) -> Result<LockPage> {
+        let prefix = prefix.to_owned();
+        let from = from.cloned();
+        self.run(&[], |session| {
+            async move { session.list(&prefix, from.as_ref()).await }.boxed()
+        })
+        .await
+    }
+
+    async fn reset(&self, resource: &Resource) -> Result<Option<Token>> {
+        let name = resource.clone();
+        self.run(slice::from_ref(resource), |session| {
+            async move { session.change(&name, |state, _| state.reset()).await }.boxed()
+        })
+        .await
+    }
+}
+
+const CAPABILITIES: [Capability; 5] = [
+    Capability::MultiLock,
+    Capability::Fencing,
+    Capability::Queue,
+    Capability::Admin,
+    Capability::AtMostOnce,
+];
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+const SWEEP_BATCH: u32 = 256;

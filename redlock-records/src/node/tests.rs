@@ -1,0 +1,270 @@
+//! The order of requests, and the connections.
+
+use std::{
+    collections::VecDeque,
+    future::pending,
+    sync::atomic::{AtomicUsize, Ordering::SeqCst},
+};
+
+use futures::{future::try_join_all, poll};
+use redlock_core::Vote;
+use tokio::{task::yield_now, time::sleep};
+
+use super::*;
+use crate::{
+    Record, RecordKey, Snapshot,
+    fixtures::{RELEASE, Table, acquire, closed, name, request},
+};
+
+#[derive(Clone, Default)]
+struct Store(Arc<Server>);
+
+#[derive(Default)]
+struct Server {
+    table: Mutex<Table>,
+    /// What happens to the next reads.
+    read_faults: Mutex<VecDeque<Fault>>,
+    /// What happens to the next swaps.
+    swap_faults: Mutex<VecDeque<Fault>>,
+    opened: AtomicUsize,
+    closed_properly: AtomicUsize,
+}
+
+enum Fault {
+    Fail,
+    Hang,
+    Panic,
+    /// Reports that the step has begun, and then waits for a signal.
+    Pause(oneshot::Sender<()>, oneshot::Receiver<()>),
+}
+
+async fn suffer(faults: &Mutex<VecDeque<Fault>>) -> Result<()> {
+    yield_now().await;
+    let fault = faults.lock().unwrap().pop_front();
+    match fault {
+        None => Ok(()),
+        Some(Fault::Fail) => Err(closed()),
+        Some(Fault::Hang) => pending().await,
+        Some(Fault::Panic) => panic!("a deliberate panic"),
+        Some(Fault::Pause(begun, resumed)) => {
+            begun.send(()).unwrap();
+            resumed.await.map_err(|_| closed())
+        }
+    }
+}
+
+#[async_trait]
+impl RecordStore for Store {
+    fn label(&self) -> &str {
+        "store"
+    }
+
+    async fn connect(&self) -> Result<Box<dyn RecordConnection>> {
+        self.0.opened.fetch_add(1, SeqCst);
+        Ok(Box::new(self.clone()))
+    }
+}
+
+#[async_trait]
+impl RecordConnection for Store {
+    async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot> {
+        suffer(&self.0.read_faults).await?;
+        Ok(self.table().read(keys))
+    }
+
+    async fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> Result<bool> {
+        suffer(&self.0.swap_faults).await?;
+        Ok(self.table().swap(old, new))
+    }
+
+    async fn keys(&mut self, after: Option<&RecordKey>, limit: u32) -> Result<Vec<RecordKey>> {
+        Ok(self.table().keys(after, limit))
+    }
+
+    async fn sweep(&mut self, limit: u32) -> Result<u64> {
+        Ok(self.table().sweep(limit))
+    }
+
+    async fn close(self: Box<Self>) {
+        self.0.closed_properly.fetch_add(1, SeqCst);
+    }
+}
+
+impl Store {
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.0.table.lock().unwrap()
+    }
+
+    fn fail_read(&self, fault: Fault) {
+        self.0.read_faults.lock().unwrap().push_back(fault);
+    }
+
+    fn fail_swap(&self, fault: Fault) {
+        self.0.swap_faults.lock().unwrap().push_back(fault);
+    }
+}
+
+/// A node that has a connection, and whose store has an identity.
+async fn used_node() -> (RecordNode, Store) {
+    let store = Store::default();
+    let node = RecordNode::new(store.clone());
+    node.call(&request("z", "first", acquire(None)))
+        .await
+        .unwrap();
+    (node, store)
+}
+
+#[tokio::test]
+async fn a_release_waits_for_its_dropped_acquire_and_other_names_do_not() {
+    let (node, store) = used_node().await;
+    let (begun, has_begun) = oneshot::channel();
+    let (resume, resumed) = oneshot::channel();
+    store.fail_swap(Fault::Pause(begun, resumed));
+    let attempt = request("ab", "mine", acquire(None));
+    tokio::select! {
+        _ = node.call(&attempt) => panic!("the swap is paused"),
+        _ = has_begun => {}
+    }
+    // A request that is dropped while it waits must not let the next one pass.
+    let of_second = request("b", "mine", RELEASE);
+    assert!(poll!(node.call(&of_second)).is_pending());
+    let mut release = node.call(&of_second);
+    assert!(poll!(&mut release).is_pending());
+
+    for other in 'c'..='y' {
+        let attempt = request(&other.to_string(), "other", acquire(None));
+        assert_eq!(node.call(&attempt).await.unwrap().vote, Vote::granted());
+    }
+    resume.send(()).unwrap();
+    assert_eq!(release.await.unwrap().vote, Vote::granted());
+}
+
+#[tokio::test]
+async fn a_read_is_repeated_on_a_new_connection_and_a_swap_is_not() {
+    let (node, store) = used_node().await;
+    let attempt = |names| request(names, "mine", acquire(None));
+    store.fail_read(Fault::Fail);
+    assert_eq!(
+        node.call(&attempt("a")).await.unwrap().vote,
+        Vote::granted()
+    );
+    store.fail_read(Fault::Fail);
+    assert_eq!(node.list("a", None).await.unwrap().locks.len(), 1);
+
+    store.fail_swap(Fault::Fail);
+    let error = node.call(&attempt("b")).await.unwrap_err();
+    assert_eq!(error.delivery(), Delivery::Unknown);
+    assert_eq!(node.inspect(&name("b")).await.unwrap(), KeyState::Free);
+
+    store.fail_read(Fault::Fail);
+    store.fail_read(Fault::Fail);
+    let error = node.call(&attempt("b")).await.unwrap_err();
+    assert_eq!(error.delivery(), Delivery::NotSent);
+}
+
+#[tokio::test]
+async fn a_store_that_panics_fails_only_that_request() {
+    let (node, store) = used_node().await;
+    let attempt = request("a", "mine", acquire(None));
+    store.fail_swap(Fault::Panic);
+    assert_eq!(
+        node.call(&attempt).await.unwrap_err().delivery(),
+        Delivery::Unknown
+    );
+    assert_eq!(node.call(&attempt).await.unwrap().vote, Vote::granted());
+}
+
+#[tokio::test]
+async fn only_the_first_lock_gives_the_store_an_identity() {
+    let store = Store::default();
+    let [first, second] = [(); 2].map(|()| RecordNode::new(store.clone()));
+    for node in [&first, &second] {
+        node.connect().unwrap().await.unwrap();
+        assert!(node.connect().is_none());
+        node.inspect(&name("a")).await.unwrap();
+        node.list("", None).await.unwrap();
+        assert_eq!(node.info().server_id(), None);
+    }
+    assert!(store.table().records.is_empty());
+
+    for node in [&first, &second] {
+        node.call(&request("a", "mine", acquire(None)))
+            .await
+            .unwrap();
+    }
+    assert!(first.info().server_id().is_some());
+    assert_eq!(first.info().server_id(), second.info().server_id());
+}
+
+#[tokio::test]
+async fn a_thousand_requests_share_four_connections() {
+    let (node, store) = used_node().await;
+    let names: Vec<_> = (0..1000).map(|number| name(&number.to_string())).collect();
+    try_join_all(names.iter().map(|name| node.inspect(name)))
+        .await
+        .unwrap();
+    assert!(store.0.opened.load(SeqCst) <= 4);
+}
+
+#[tokio::test]
+async fn a_lock_starts_a_sweep_of_all_old_records() {
+    let store = Store::default();
+    for number in 0..3 * SWEEP_BATCH {
+        let record = Record {
+            key: RecordKey(number.to_string()),
+            data: Vec::new(),
+            keep_until: StoreTime::default(),
+        };
+        store.table().swap(None, &record);
+    }
+    let node = RecordNode::new(store.clone());
+    node.call(&request("a", "mine", acquire(None)))
+        .await
+        .unwrap();
+    let swept = async {
+        while store.table().records.len() > 2 {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), swept)
+        .await
+        .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_connection_is_given_up() {
+    let store = Store::default();
+    let pool = Pool::new(store.clone());
+    pool.get().await.read(&[]).await.unwrap();
+    store.fail_read(Fault::Hang);
+    let start = tokio::time::Instant::now();
+    let error = pool.get().await.read(&[]).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::TimedOut);
+    assert_eq!(start.elapsed(), Duration::from_secs(5));
+    assert!(!pool.is_connected());
+
+    pool.get().await.read(&[]).await.unwrap();
+    assert_eq!(store.0.opened.load(SeqCst), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_idle_connections_are_closed() {
+    let store = Store::default();
+    let pool = Arc::new(Pool::new(store.clone()));
+    let closer = tokio::spawn(Pool::close_idle_connections(Arc::downgrade(&pool)));
+    let read = async || pool.get().await.read(&[]).await.unwrap();
+    tokio::join!(read(), read(), read());
+    for _ in 0..10 {
+        sleep(Duration::from_secs(7)).await;
+        read().await;
+    }
+    assert_eq!(store.0.closed_properly.load(SeqCst), 2);
+    assert!(pool.is_connected());
+
+    sleep(Duration::from_secs(61)).await;
+    assert_eq!(store.0.closed_properly.load(SeqCst), 3);
+    assert_eq!(store.0.opened.load(SeqCst), 3);
+    assert!(!pool.is_connected());
+    drop(pool);
+    closer.await.unwrap();
+}

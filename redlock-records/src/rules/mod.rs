@@ -1,0 +1,211 @@
+//! The rules of a node, without I/O: a request and the store's time go in, and the new [`State`]
+//! of each resource and a reply come out.
+//!
+//! [`Operation`] and [`LockNode`](redlock_core::LockNode#queues) state these rules in words.
+
+mod queue;
+mod state;
+
+use std::{slice, time::Duration};
+
+use redlock_core::{FailureKind, Fence, Operation, Reply, Request, Token, Ttl, Vote};
+
+pub use self::{
+    queue::Queue,
+    state::{Expiring, Lock, State},
+};
+use crate::time::StoreTime;
+
+/// Why a request gets no vote. Nothing has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rejection {
+    /// The kind of the node's error.
+    pub kind: FailureKind,
+    /// Its cause.
+    pub reason: &'static str,
+}
+
+/// Executes a request on the states of its resources, which must be [up to date](State::expire).
+///
+/// # Errors
+///
+/// A [`Rejection`] if the request cannot be executed.
+pub fn execute(
+    states: &mut [State],
+    request: &Request,
+    now: StoreTime,
+) -> Result<Reply, Rejection> {
+    let token = &request.token;
+    Ok(match (request.operation, states) {
+        (Operation::Acquire { ttl, fence: None }, states) => acquire(states, request, ttl, now),
+        (
+            Operation::Acquire {
+                ttl,
+                fence: Some(fence),
+            },
+            [state],
+        ) => acquire_fenced(state, request, ttl, fence, now)?,
+        (Operation::RaiseFence(fence), [state]) => raise_fence(state, token, fence, now).into(),
+        (Operation::Extend { ttl }, states) => extend(states, token, ttl, now).into(),
+        (Operation::Release { notify: false }, states) => release(states, token, now).into(),
+        (Operation::Release { notify: true }, states) => hand_over(states, request, now).into(),
+        _ => return Err(UNSUPPORTED),
+    })
+}
+
+/// Sets the keys of all resources, or of none. A key that the token already has keeps its expiry.
+fn acquire(states: &mut [State], request: &Request, ttl: Ttl, now: StoreTime) -> Reply {
+    let refusal = |state: &State| state.refusal(&request.token, request.ticket, now);
+    let Some(vote) = states.iter().find_map(refusal) else {
+        for state in states.iter_mut().filter(|state| state.lock.key.is_none()) {
+            let key = Expiring::new(request.token.clone(), expiry(ttl, now));
+            state.grant(key, request.ticket, now);
+        }
+        return Vote::granted().into();
+    };
+    if let Some(ticket) = request.ticket {
+        let mut refusing: Vec<_> = states
+            .iter_mut()
+            .filter(|state| refusal(state).is_some())
+            .collect();
+        // A ticket that already waits for one of these resources joins no other queue.
+        if let Some(index) = refusing
+            .iter()
+            .position(|state| state.queue.contains(ticket))
+        {
+            refusing = vec![refusing.swap_remove(index)];
+        }
+        for state in refusing {
+            state.join(ticket, now);
+        }
+    }
+    let numbers = || states.iter().flat_map(State::ticket_numbers);
+    let mut reply = Reply::from(vote);
+    let mut holders = states.iter().filter_map(State::holder);
+    reply.holder = holders.find(|holder| **holder != request.token).cloned();
+    reply.first_ticket = numbers().min();
+    reply.last_ticket = numbers().max();
+    reply
+}
+
+/// Also increments the counter if it sets the key.
+///
+/// The counter follows the clock, because it can be missing, or out of date after a failover.
+fn acquire_fenced(
+    state: &mut State,
+    request: &Request,
+    ttl: Ttl,
+    fence: Fence,
+    now: StoreTime,
+) -> Result<Reply, Rejection> {
+    if state.is_free_for(request.ticket) {
+        let last = raised(state.lock.counter, fence, DAY, now).max(counter_at(now));
+        if last == Fence::MAX {
+            return Err(COUNTER_EXHAUSTED);
+        }
+        state.lock.counter = Some(Fence::new(last.get() + 1));
+    }
+    let mut reply = acquire(slice::from_mut(state), request, ttl, now);
+    if let Some(counter) = state.lock.counter {
+        reply.vote = reply.vote.with_fence(counter);
+    }
+    Ok(reply)
+}
+
+fn raise_fence(state: &mut State, token: &Token, fence: Fence, now: StoreTime) -> Vote {
+    if let Some(refusal) = unless_all_held(slice::from_ref(state), token, now) {
+        return refusal;
+    }
+    let counter = raised(state.lock.counter, fence, 3 * DAY, now);
+    state.lock.counter = Some(counter);
+    Vote::granted().with_fence(counter)
+}
+
+/// Extends the keys of all resources, or of none. It never shortens one.
+fn extend(states: &mut [State], token: &Token, ttl: Ttl, now: StoreTime) -> Vote {
+    if let Some(refusal) = unless_all_held(states, token, now) {
+        return refusal;
+    }
+    for key in states
+        .iter_mut()
+        .filter_map(|state| state.lock.key.as_mut())
+    {
+        key.until = key.until.max(expiry(ttl, now));
+    }
+    Vote::granted()
+}
+
+/// Deletes the keys that have this token. Granted if all of them had it.
+fn release(states: &mut [State], token: &Token, now: StoreTime) -> Vote {
+    let refusal = unless_all_held(states, token, now);
+    for state in states {
+        state.lock.key.take_if(|key| key.value == *token);
+    }
+    refusal.unwrap_or(Vote::granted())
+}
+
+/// Like [`release`], but stores the request's ticket, and reserves each freed resource for the
+/// first one in its queue.
+fn hand_over(states: &mut [State], request: &Request, now: StoreTime) -> Vote {
+    let refusal = unless_all_held(states, &request.token, now);
+    for state in states {
+        if let Some(ticket) = request.ticket {
+            state.join(ticket, now);
+        }
+        if state
+            .lock
+            .key
+            .take_if(|key| key.value == request.token)
+            .is_some()
+        {
+            state.pass_on(now);
+        }
+    }
+    refusal.unwrap_or(Vote::granted())
+}
+
+/// Returns a refusal unless the token has all resources. It names another holder, if there is one.
+fn unless_all_held(states: &[State], token: &Token, now: StoreTime) -> Option<Vote> {
+    let by_another = states
+        .iter()
+        .find_map(|state| state.refusal(token, None, now));
+    let is_missing = states.iter().any(|state| state.lock.key.is_none());
+    by_another.or(is_missing.then_some(Vote::not_held()))
+}
+
+/// The last microsecond of a key. The TTL is rounded up to milliseconds, so that the key also lasts
+/// long enough on a clock that counts only those.
+fn expiry(ttl: Ttl, now: StoreTime) -> StoreTime {
+    now.after(Duration::from_millis(ttl.as_millis()))
+}
+
+/// The counter, or `fence` if that is larger, and at most `limit` ahead of the clock.
+fn raised(counter: Option<Fence>, fence: Fence, limit: Duration, now: StoreTime) -> Fence {
+    let counter = counter.unwrap_or(counter_at(now));
+    let is_plausible = fence <= counter_at(now.after(limit));
+    if is_plausible {
+        counter.max(fence)
+    } else {
+        counter
+    }
+}
+
+/// Counters count in the unit of the clock.
+fn counter_at(time: StoreTime) -> Fence {
+    Fence::new(time.as_micros().unsigned_abs())
+}
+
+const UNSUPPORTED: Rejection = Rejection {
+    kind: FailureKind::Unsupported,
+    reason: "the operation is unknown, or has a fence and several resources",
+};
+
+const COUNTER_EXHAUSTED: Rejection = Rejection {
+    kind: FailureKind::Rejected,
+    reason: "the fence counter is exhausted",
+};
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+#[cfg(test)]
+mod tests;

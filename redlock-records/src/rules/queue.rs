@@ -1,0 +1,85 @@
+use std::{collections::BTreeSet, time::Duration};
+
+use redlock_core::Ticket;
+
+use crate::time::StoreTime;
+
+/// The tickets of the processes that wait for one resource. They expire together.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Queue {
+    tickets: BTreeSet<Ticket>,
+    /// The last microsecond in which the tickets exist.
+    until: StoreTime,
+}
+
+impl Queue {
+    /// Creates a queue. It keeps the smallest 1,024 tickets.
+    pub fn new(tickets: BTreeSet<Ticket>, until: StoreTime) -> Self {
+        let tickets = tickets.into_iter().take(MAX_TICKETS).collect();
+        Self { tickets, until }
+    }
+
+    /// The tickets, in the order in which they are served.
+    pub const fn tickets(&self) -> &BTreeSet<Ticket> {
+        &self.tickets
+    }
+
+    /// The last microsecond in which the tickets exist, if there are any.
+    pub fn until(&self) -> Option<StoreTime> {
+        (!self.tickets.is_empty()).then_some(self.until)
+    }
+
+    /// Repeats on this queue the change that has turned `old` into `new`.
+    #[must_use]
+    pub fn with_change(&self, old: &Self, new: &Self) -> Self {
+        let removed = &old.tickets - &new.tickets;
+        let added = &new.tickets - &old.tickets;
+        Self::new(
+            &(&self.tickets - &removed) | &added,
+            self.until.max(new.until),
+        )
+    }
+
+    pub(super) fn contains(&self, ticket: Ticket) -> bool {
+        self.tickets.contains(&ticket)
+    }
+
+    pub(super) fn expire(&mut self, now: StoreTime) {
+        if self.until < now {
+            *self = Self::default();
+        }
+    }
+
+    /// Stores a ticket. One that is already there only [renews](Self::renew) the queue.
+    pub(super) fn insert(&mut self, ticket: Ticket, now: StoreTime) {
+        let is_new = self.tickets.insert(ticket);
+        let is_rejected =
+            self.tickets.len() > MAX_TICKETS && self.tickets.pop_last() == Some(ticket);
+        if is_new && !is_rejected {
+            self.until = now.after(LIFETIME);
+        }
+        self.renew(now);
+    }
+
+    /// Restarts the lifetime, but only every few seconds, so that most polls write nothing.
+    pub(super) fn renew(&mut self, now: StoreTime) {
+        if self
+            .until()
+            .is_some_and(|until| until.since(now) < LIFETIME - RENEWAL_INTERVAL)
+        {
+            self.until = now.after(LIFETIME);
+        }
+    }
+
+    pub(super) fn remove(&mut self, ticket: Ticket) {
+        self.tickets.remove(&ticket);
+    }
+
+    pub(super) fn pop(&mut self) -> Option<Ticket> {
+        self.tickets.pop_first()
+    }
+}
+
+const LIFETIME: Duration = Duration::from_secs(15);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_TICKETS: usize = 1024;

@@ -1,0 +1,148 @@
+//! The conformance suite and the simulation test these rules through the nodes of the testkit. The
+//! tests here cover exact values, and which requests change a state.
+
+use redlock_core::{NodeResponse, Refusal, Resource, Ticket};
+
+use super::*;
+
+/// A time in 2001, in microseconds.
+const START: u64 = 1_000_000_000_000_000;
+const SECOND: u64 = 1_000_000;
+const A_DAY: u64 = 24 * 3600 * SECOND;
+
+/// Executes a request of this token, this many microseconds after [`START`].
+fn send(
+    state: &mut State,
+    token: &str,
+    operation: Operation,
+    ticket: Option<u64>,
+    now: u64,
+) -> Result<Vote, Rejection> {
+    let now = StoreTime::from_micros((START + now).cast_signed());
+    let token = Token::from_bytes(token).unwrap();
+    let mut request = Request::new(Resource::new("r").unwrap(), token, operation);
+    request.ticket = ticket.map(|number| Ticket::after(number - 1, 0, Duration::from_secs(1)));
+    state.expire(now);
+    execute(slice::from_mut(state), &request, now).map(|reply| reply.vote)
+}
+
+fn acquire_for(seconds: u64, fence: Option<u64>) -> Operation {
+    let ttl = Ttl::new(Duration::from_secs(seconds)).unwrap();
+    let fence = fence.map(Fence::new);
+    Operation::Acquire { ttl, fence }
+}
+
+/// Acquires for a second, and returns the counter from the vote.
+fn counter(state: &mut State, token: &str, fence: u64, now: u64) -> Option<u64> {
+    let vote = send(state, token, acquire_for(1, Some(fence)), None, now).unwrap();
+    NodeResponse::Vote(vote).fence().map(Fence::get)
+}
+
+fn unlock(state: &mut State, token: &str, now: u64) {
+    let vote = send(state, token, Operation::Release { notify: true }, None, now);
+    assert_eq!(vote, Ok(Vote::granted()));
+}
+
+fn raise(state: &mut State, token: &str, fence: u64, now: u64) -> Vote {
+    let operation = Operation::RaiseFence(Fence::new(fence));
+    send(state, token, operation, None, now).unwrap()
+}
+
+fn granted_with(counter: u64) -> Vote {
+    Vote::granted().with_fence(Fence::new(counter))
+}
+
+#[test]
+fn a_counter_follows_the_clock_with_each_new_key() {
+    let state = &mut State::default();
+    assert_eq!(counter(state, "a", 0, 5), Some(START + 6));
+    assert_eq!(counter(state, "a", 0, 7), Some(START + 6), "the key exists");
+    assert_eq!(
+        counter(state, "b", 0, 8),
+        Some(START + 6),
+        "a refusal has it too"
+    );
+    unlock(state, "a", 9);
+    assert_eq!(counter(state, "b", 0, 10), Some(START + 11));
+    let expired = 2 * SECOND;
+    assert_eq!(counter(state, "c", 0, expired), Some(START + expired + 1));
+}
+
+#[test]
+fn a_larger_fence_raises_the_counter_unless_it_is_implausible() {
+    let state = &mut State::default();
+    for (fence, expected) in [(100, 101), (50, 102), (A_DAY + 1, 103), (A_DAY, A_DAY + 1)] {
+        assert_eq!(
+            counter(state, "a", START + fence, 0),
+            Some(START + expected)
+        );
+        unlock(state, "a", 0);
+    }
+}
+
+#[test]
+fn only_the_holder_raises_the_counter_and_never_lowers_it() {
+    let state = &mut State::default();
+    counter(state, "a", 0, 0);
+    assert_eq!(raise(state, "a", START + 7, 0), granted_with(START + 7));
+    assert_eq!(raise(state, "a", START + 3, 0), granted_with(START + 7));
+    let of_another = raise(state, "b", START + 9, 0);
+    assert!(matches!(
+        of_another,
+        Vote::Refused(Refusal::HeldByAnother { .. })
+    ));
+    assert_eq!(raise(state, "a", 0, 0), granted_with(START + 7));
+    unlock(state, "a", 0);
+    assert_eq!(raise(state, "a", START + 9, 0), Vote::not_held());
+}
+
+#[test]
+fn a_counter_that_was_lost_while_its_key_exists_starts_again_when_it_is_raised() {
+    let state = &mut State::default();
+    counter(state, "a", 0, 0);
+    state.lock.counter = None;
+    assert_eq!(counter(state, "a", 0, 1), None);
+    assert_eq!(raise(state, "a", 9, 2), granted_with(START + 2));
+}
+
+#[test]
+fn an_exhausted_counter_grants_nothing() {
+    let mut state = State::default();
+    state.lock.counter = Some(Fence::MAX);
+    let before = state.clone();
+    let vote = send(&mut state, "a", acquire_for(1, Some(0)), None, 0);
+    assert_eq!(vote, Err(COUNTER_EXHAUSTED));
+    assert_eq!(state, before);
+}
+
+#[test]
+fn a_poll_changes_only_the_queue_and_only_every_few_seconds() {
+    let state = &mut State::default();
+    counter(state, "holder", 0, 0);
+    let ttl = Ttl::new(Duration::from_secs(60)).unwrap();
+    send(state, "holder", Operation::Extend { ttl }, None, 0).unwrap();
+    let mut changes = Vec::new();
+    for second in 0..20 {
+        let before = state.clone();
+        let poll = acquire_for(1, Some(START + 100));
+        send(state, "waiter", poll, Some(1), second * SECOND).unwrap();
+        assert_eq!(state.lock, before.lock);
+        if state.queue != before.queue {
+            changes.push(second);
+        }
+    }
+    assert_eq!(changes, [0, 6, 12, 18]);
+}
+
+#[test]
+fn a_ticket_that_does_not_fit_into_the_queue_changes_nothing() {
+    let state = &mut State::default();
+    let acquire = acquire_for(60, None);
+    send(state, "holder", acquire, None, 0).unwrap();
+    for ticket in 1..=1024 {
+        send(state, "waiter", acquire, Some(ticket), 0).unwrap();
+    }
+    let before = state.clone();
+    send(state, "waiter", acquire, Some(1025), SECOND).unwrap();
+    assert_eq!(*state, before);
+}

@@ -1,0 +1,256 @@
+//! The stored form of a resource: two records, each a line that an administrator can read.
+//!
+//! ```text
+//! key           data
+//! <hash>        redlocks1 <name> held,<token>,<until> fence,<counter> reserved,<ticket>,<until>
+//! <hash>q       redlocks1 <name> queue,<until>,<ticket>,<ticket>
+//! ```
+//!
+//! Each field after the name is left out if it is empty. Times are microseconds since 1970. Later
+//! versions must be able to read this format.
+
+use std::time::Duration;
+
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+use redlock_core::{Fence, OsRandom, Random, RandomError, Resource, ServerId, Token};
+use sha2::{Digest, Sha256};
+
+use crate::{
+    rules::{Expiring, Lock, Queue, State},
+    store::{Record, RecordKey},
+    time::StoreTime,
+};
+
+/// The key of the record of a lock. It is a hash, so the length of the name does not matter.
+pub(super) fn lock_key(name: &Resource) -> RecordKey {
+    let mut hash = format!("{:x}", Sha256::digest(name.as_str()));
+    hash.truncate(HASH_DIGITS);
+    RecordKey(hash)
+}
+
+pub(super) fn is_lock_key(key: &RecordKey) -> bool {
+    key.as_str().len() == HASH_DIGITS
+}
+
+/// The key of the queue that belongs to the record of a lock.
+pub(super) fn queue_key(lock: &RecordKey) -> RecordKey {
+    RecordKey(format!("{lock}q"))
+}
+
+/// The key of the record that identifies the store.
+pub(super) fn identity_key() -> RecordKey {
+    RecordKey("id".to_owned())
+}
+
+pub(super) fn new_identity() -> Result<Record, RandomError> {
+    let mut random = [0; 16];
+    OsRandom.fill(&mut random)?;
+    Ok(Record {
+        key: identity_key(),
+        data: format!("{:032x}", u128::from_be_bytes(random)).into_bytes(),
+        keep_until: StoreTime::MAX,
+    })
+}
+
+/// Any data will do, so this record has no format that could be unknown.
+pub(super) fn server_id(identity: &[u8]) -> ServerId {
+    let hash = Sha256::digest(identity);
+    ServerId::new(u128::from_be_bytes(std::array::from_fn(|index| {
+        hash[index]
+    })))
+}
+
+pub(super) fn lock_record(name: &Resource, lock: &Lock) -> Record {
+    let mut line = header(name);
+    let mut keep_until = StoreTime::default();
+    if let Some(Expiring { value, until }) = &lock.key {
+        let token = percent_encode(value.as_bytes(), ESCAPED);
+        line += &format!(" held,{token},{}", until.as_micros());
+        keep_until = *until;
+    }
+    if let Some(counter) = lock.counter {
+        line += &format!(" fence,{counter}");
+        let counted_at = StoreTime::from_micros(counter.into());
+        keep_until = keep_until.max(counted_at.after(COUNTER_RETENTION));
+    }
+    if let Some(Expiring { value, until }) = lock.reservation {
+        line += &format!(" reserved,{value},{}", until.as_micros());
+        keep_until = keep_until.max(until);
+    }
+    Record {
+        key: lock_key(name),
+        data: line.into_bytes(),
+        keep_until,
+    }
+}
+
+pub(super) fn queue_record(name: &Resource, queue: &Queue) -> Record {
+    let mut line = header(name);
+    if let Some(until) = queue.until() {
+        line += &format!(" queue,{}", until.as_micros());
+        line.extend(queue.tickets().iter().map(|ticket| format!(",{ticket}")));
+    }
+    Record {
+        key: queue_key(&lock_key(name)),
+        data: line.into_bytes(),
+        keep_until: queue.until().unwrap_or_default(),
+    }
+}
+
+/// Reads a record of a resource into its part of a state. Returns `None`, and changes nothing, unless
+/// the data are exactly what this version would write.
+pub(super) type Decode = fn(&Resource, &[u8], &mut State) -> Option<()>;
+
+pub(super) fn decode_lock(name: &Resource, data: &[u8], state: &mut State) -> Option<()> {
+    let lock = parse(data)?.1.lock;
+    (lock_record(name, &lock).data == data).then(|| state.lock = lock)
+}
+
+pub(super) fn decode_queue(name: &Resource, data: &[u8], state: &mut State) -> Option<()> {
+    let queue = parse(data)?.1.queue;
+    (queue_record(name, &queue).data == data).then(|| state.queue = queue)
+}
+
+pub(super) fn decode_name(data: &[u8]) -> Option<Resource> {
+    parse(data).map(|(name, _)| name)
+}
+
+fn header(name: &Resource) -> String {
+    format!(
+        "{PREFIX}{}",
+        percent_encode(name.as_str().as_bytes(), ESCAPED)
+    )
+}
+
+/// Reads the fields of either record.
+fn parse(data: &[u8]) -> Option<(Resource, State)> {
+    let mut fields = str::from_utf8(data).ok()?.strip_prefix(PREFIX)?.split(' ');
+    let name = percent_decode_str(fields.next()?).decode_utf8().ok()?;
+    let time = |text: &str| text.parse().ok().map(StoreTime::from_micros);
+    let mut state = State::default();
+    for field in fields {
+        match field.split(',').collect::<Vec<_>>()[..] {
+            ["held", token, until] => {
+                let token = Token::from_bytes(Vec::from_iter(percent_decode_str(token))).ok()?;
+                state.lock.key = Some(Expiring::new(token, time(until)?));
+            }
+            ["fence", counter] => state.lock.counter = Some(Fence::new(counter.parse().ok()?)),
+            ["reserved", ticket, until] => {
+                state.lock.reservation = Some(Expiring::new(ticket.parse().ok()?, time(until)?));
+            }
+            ["queue", until, ref tickets @ ..] => {
+                let tickets = tickets.iter().map(|ticket| ticket.parse().ok());
+                state.queue = Queue::new(tickets.collect::<Option<_>>()?, time(until)?);
+            }
+            _ => return None,
+        }
+    }
+    Some((Resource::new(name).ok()?, state))
+}
+
+const PREFIX: &str = "redlocks1 ";
+
+/// These characters are written as `%XX`, and so is everything outside ASCII.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b',');
+
+/// Leaves room for a suffix in a key of 64 characters.
+const HASH_DIGITS: usize = 60;
+
+/// How long a counter stays after the clock has reached its value.
+///
+/// A client can read "absent" and pause, while another holder comes and goes. If that holder's
+/// counter were gone by then, the late swap would succeed with a smaller fencing token.
+const COUNTER_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+
+#[cfg(test)]
+mod tests {
+    use redlock_core::Ticket;
+
+    use super::*;
+
+    fn name() -> Resource {
+        Resource::new("orders:é 1,%").unwrap()
+    }
+
+    fn at(micros: i64) -> StoreTime {
+        StoreTime::from_micros(micros)
+    }
+
+    fn ticket(number: u64) -> Ticket {
+        Ticket::after(number - 1, 7, Duration::from_secs(1))
+    }
+
+    fn text(record: &Record) -> (&str, &str, i64) {
+        let data = str::from_utf8(&record.data).unwrap();
+        (record.key.as_str(), data, record.keep_until.as_micros())
+    }
+
+    /// Clients of different versions share these bytes. Do not change them.
+    #[test]
+    fn the_bytes_of_the_records_are_pinned() {
+        let key = "49d2204d3738339523bbf4ed457335d8920c5e30e78709da9f2d7b4be789";
+        let held = Lock {
+            key: Some(Expiring::new(
+                Token::from_bytes(b"a,\xff@web/1").unwrap(),
+                at(30),
+            )),
+            counter: Some(Fence::new(20)),
+            reservation: None,
+        };
+        let reserved = Lock {
+            reservation: Some(Expiring::new(ticket(1), at(40))),
+            ..Lock::default()
+        };
+        let header = "redlocks1 orders:%C3%A9%201%2C%25";
+        for (lock, fields, keep_until) in [
+            (held, " held,a%2C%FF@web/1,30 fence,20", 604_800_000_020),
+            (
+                reserved,
+                " reserved,000000000000001:0000000007:01000,40",
+                40,
+            ),
+            (Lock::default(), "", 0),
+        ] {
+            let record = lock_record(&name(), &lock);
+            assert_eq!(
+                text(&record),
+                (key, &*format!("{header}{fields}"), keep_until)
+            );
+            let mut decoded = State::default();
+            decode_lock(&name(), &record.data, &mut decoded).unwrap();
+            assert_eq!(decoded.lock, lock);
+        }
+
+        let queue = Queue::new([ticket(3), ticket(2)].into(), at(50));
+        let record = queue_record(&name(), &queue);
+        let tickets = "000000000000002:0000000007:01000,000000000000003:0000000007:01000";
+        let data = format!("{header} queue,50,{tickets}");
+        assert_eq!(text(&record), (&*format!("{key}q"), &*data, 50));
+        let mut decoded = State::default();
+        decode_queue(&name(), &record.data, &mut decoded).unwrap();
+        assert_eq!(decoded.queue, queue);
+        assert_eq!(identity_key().as_str(), "id");
+    }
+
+    #[test]
+    fn anything_else_is_an_unknown_format() {
+        let name = Resource::new("r").unwrap();
+        let decode = |data: &str| decode_lock(&name, data.as_bytes(), &mut State::default());
+        assert!(decode("redlocks1 r held,a,5").is_some());
+        for data in [
+            "",
+            "redlocks2 r",
+            "redlocks1 other",
+            "redlocks1 r ",
+            "redlocks1 r held,a",
+            "redlocks1 r held,a,-5",
+            "redlocks1 r held,a,5,shared",
+            "redlocks1 r held,a,5 held,b,5",
+            "redlocks1 r held,a,5 colour,red",
+            "redlocks1 r fence,99999999999999999",
+            "redlocks1 r queue,5,000000000000001:0000000007:01000",
+        ] {
+            assert!(decode(data).is_none(), "{data}");
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! One request, with other clients and faults between its read and its swaps.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use redlock_core::{Fence, NodeResponse, Ticket, Token, async_trait};
+
+use super::*;
+use crate::fixtures::{RELEASE, Table, acquire, closed, extend, name, request};
+
+/// A connection that calls a function before each swap. An error from that fails the swap.
+struct Interrupted<'a, F> {
+    table: &'a mut Table,
+    before_swap: F,
+}
+
+#[async_trait]
+impl<F: FnMut(&mut Table, &Record) -> Result<()> + Send> RecordConnection for Interrupted<'_, F> {
+    async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot> {
+        Ok(self.table.read(keys))
+    }
+
+    async fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> Result<bool> {
+        (self.before_swap)(self.table, new)?;
+        Ok(self.table.swap(old, new))
+    }
+
+    async fn keys(&mut self, after: Option<&RecordKey>, limit: u32) -> Result<Vec<RecordKey>> {
+        Ok(self.table.keys(after, limit))
+    }
+
+    async fn sweep(&mut self, limit: u32) -> Result<u64> {
+        Ok(self.table.sweep(limit))
+    }
+}
+
+/// Returns the result of a call, and the delivery that an error would have.
+fn call_with(
+    table: &mut Table,
+    request: &Request,
+    before_swap: impl FnMut(&mut Table, &Record) -> Result<()> + Send,
+) -> (Result<Vote>, Delivery) {
+    let mut connection = Interrupted { table, before_swap };
+    let mut session = Session::new("store", &mut connection);
+    let result = session.call(request).now_or_never().unwrap();
+    (result.map(|reply| reply.vote), session.delivery())
+}
+
+fn with_session<T>(table: &mut Table, work: impl AsyncFnOnce(&mut Session<'_>) -> T) -> T {
+    let before_swap = |_: &mut Table, _: &Record| Ok(());
+    let mut connection = Interrupted { table, before_swap };
+    let mut session = Session::new("store", &mut connection);
+    work(&mut session).now_or_never().unwrap()
+}
+
+fn call(table: &mut Table, request: &Request) -> Vote {
+    with_session(table, async |session| {
+        session.call(request).await.unwrap().vote
+    })
+}
+
+fn state(table: &mut Table, resource: &str) -> State {
+    let names = [name(resource)];
+    with_session(table, async |session| {
+        session.states(&names).await.unwrap().1.remove(0)
+    })
+}
+
+fn ticket(number: u64) -> Ticket {
+    Ticket::after(number - 1, 0, Duration::from_secs(1))
+}
+
+/// The request of the waiter with this number.
+fn poll(number: u64) -> Request {
+    request("a", &format!("waiter {number}"), acquire(None)).with_ticket(ticket(number))
+}
+
+/// A table in which the token `holder` has the resource `a`.
+fn held() -> Table {
+    let mut table = Table::default();
+    assert_eq!(
+        call(&mut table, &request("a", "holder", acquire(None))),
+        Vote::granted()
+    );
+    table
+}
+
+fn put_unknown(table: &mut Table, key: RecordKey) -> Record {
+    let record = Record {
+        key,
+        data: b"redlocks2".into(),
+        keep_until: StoreTime::MAX,
+    };
+    table.records.insert(record.key.clone(), record.clone());
+    record
+}
+
+#[test]
+fn waiters_never_make_the_swap_of_a_holder_fail() {
+    let mut table = held();
+    table.advance(Duration::from_secs(1));
+    let mut swaps = 0;
+    let (vote, _) = call_with(&mut table, &request("a", "holder", extend()), |table, _| {
+        swaps += 1;
+        call(table, &poll(swaps));
+        Ok(())
+    });
+    assert_eq!((vote.unwrap(), swaps), (Vote::granted(), 1));
+}
+
+#[test]
+fn a_served_ticket_leaves_a_queue_that_others_are_joining() {
+    let mut table = held();
+    call(&mut table, &poll(1));
+    let mut newcomers = 2..=5;
+    let (vote, _) = call_with(&mut table, &request("a", "holder", RELEASE), |table, _| {
+        if let Some(number) = newcomers.next() {
+            call(table, &poll(number));
+        }
+        Ok(())
+    });
+    assert_eq!(vote.unwrap(), Vote::granted());
+    let state = state(&mut table, "a");
+    assert_eq!(state.reserved_for(), Some(ticket(1)));
+    assert_eq!(*state.queue.tickets(), [2, 3, 4, 5].map(ticket).into());
+}
+
+#[test]
+fn a_client_that_pauses_for_days_gets_no_smaller_fencing_token() {
+    let mut table = Table::default();
+    let fenced = acquire(Some(Fence::default()));
+    let mut of_other = None;
+    let (vote, _) = call_with(&mut table, &request("a", "slow", fenced), |table, _| {
+        if of_other.is_none() {
+            table.advance(Duration::from_secs(1));
+            of_other = NodeResponse::Vote(call(table, &request("a", "other", fenced))).fence();
+            call(table, &request("a", "other", RELEASE));
+            table.advance(Duration::from_secs(6 * 24 * 3600));
+            table.sweep(u32::MAX);
+        }
+        Ok(())
+    });
+    let of_slow = NodeResponse::Vote(vote.unwrap()).fence();
+    assert!(of_slow.unwrap() > of_other.unwrap());
+}
+
+#[test]
+fn a_late_swap_does_not_lengthen_the_lock() {
+    let mut table = Table::default();
+    let (vote, _) = call_with(
+        &mut table,
+        &request("a", "slow", acquire(None)),
+        |table, _| {
+            table.advance(Duration::from_secs(11));
+            Ok(())
+        },
+    );
+    assert_eq!(vote.unwrap(), Vote::granted());
+    assert_eq!(state(&mut table, "a").holder(), None);
+}
+
+#[test]
+fn an_acquire_that_loses_a_race_takes_back_its_keys() {
+    let mut table = Table::default();
+    let (vote, _) = call_with(
+        &mut table,
+        &request("abc", "mine", acquire(None)),
+        |table, new| {
+            if new.key == format::lock_key(&name("c")) {
+                call(table, &request("c", "other", acquire(None)));
+            }
+            Ok(())
+        },
+    );
+    assert!(matches!(vote, Ok(Vote::Refused(_))), "{vote:?}");
+    let holders = ["a", "b", "c"].map(|name| state(&mut table, name).holder().cloned());
+    assert_eq!(holders, [None, None, Token::from_bytes("other").ok()]);
+}
+
+#[test]
+fn a_failed_swap_is_not_repeated_and_has_an_unknown_delivery() {
+    let mut swaps = 0;
+    let acquire = request("ab", "mine", acquire(None));
+    let (vote, delivery) = call_with(&mut Table::default(), &acquire, |_, _| {
+        swaps += 1;
+        let refused = closed().with_delivery(Delivery::Refused);
+        if swaps == 2 { Err(refused) } else { Ok(()) }
+    });
+    assert!(vote.is_err());
+    assert_eq!((delivery, swaps), (Delivery::Unknown, 2));
+}
+
+#[test]
+fn a_swap_that_never_succeeds_ends_in_an_error() {
+    let (vote, _) = call_with(&mut held(), &request("a", "holder", RELEASE), |table, _| {
+        table.advance(Duration::from_millis(1));
+        call(table, &request("a", "holder", extend()));
+        Ok(())
+    });
+    assert_eq!(vote.unwrap_err().kind(), FailureKind::Rejected);
+}
+
+#[test]
+fn a_queue_that_cannot_be_written_changes_no_vote() {
+    let mut table = held();
+    call(&mut table, &poll(1));
+    let mut without_queue = |request: &Request| {
+        let only_locks = |_: &mut Table, new: &Record| {
+            format::is_lock_key(&new.key)
+                .then_some(())
+                .ok_or_else(closed)
+        };
+        call_with(&mut table, request, only_locks).0.unwrap()
+    };
+    assert!(matches!(without_queue(&poll(2)), Vote::Refused(_)));
+    assert_eq!(
+        without_queue(&request("a", "holder", RELEASE)),
+        Vote::granted()
+    );
+    assert_eq!(without_queue(&poll(1)), Vote::granted());
+}
+
+#[test]
+fn a_queue_in_an_unknown_format_counts_as_empty_and_stays() {
+    let mut table = held();
+    let unknown = put_unknown(&mut table, format::queue_key(&format::lock_key(&name("a"))));
+    assert!(matches!(call(&mut table, &poll(1)), Vote::Refused(_)));
+    assert_eq!(
+        call(&mut table, &request("a", "holder", RELEASE)),
+        Vote::granted()
+    );
+    assert_eq!(call(&mut table, &poll(2)), Vote::granted());
+    assert_eq!(table.records[&unknown.key], unknown);
+}
+
+#[test]
+fn a_lock_in_an_unknown_format_is_skipped_and_stays() {
+    let mut table = Table::default();
+    call(&mut table, &request("abc", "mine", acquire(None)));
+    let unknown = put_unknown(&mut table, format::lock_key(&name("b")));
+    let listed = |table: &mut Table| {
+        let page = with_session(table, async |session| session.list("", None).await.unwrap());
+        page.locks.len()
+    };
+    assert_eq!(listed(&mut table), 2);
+
+    let (acquired, delivery) =
+        call_with(&mut table, &request("b", "other", acquire(None)), |_, _| {
+            Ok(())
+        });
+    assert_eq!(acquired.unwrap_err().kind(), FailureKind::Misconfigured);
+    assert_eq!(delivery, Delivery::NotSent);
+    let (released, delivery) =
+        call_with(&mut table, &request("abc", "mine", RELEASE), |_, _| Ok(()));
+    assert_eq!(released.unwrap_err().kind(), FailureKind::Misconfigured);
+    assert_eq!(delivery, Delivery::Unknown);
+
+    assert_eq!(listed(&mut table), 0);
+    assert_eq!(table.records[&unknown.key], unknown);
+}
+
+#[test]
+fn the_sweep_leaves_only_the_identity_after_a_week() {
+    let mut table = held();
+    let id = with_session(&mut table, async |session| {
+        session.ensure_identity().await.unwrap()
+    });
+    call(&mut table, &poll(1));
+    call(
+        &mut table,
+        &request("b", "fenced", acquire(Some(Fence::default()))),
+    );
+    let mut count_after = |seconds| {
+        table.advance(Duration::from_secs(seconds));
+        table.sweep(u32::MAX);
+        table.records.len()
+    };
+    assert_eq!(
+        [10, 1, 5, 7 * 24 * 3600].map(&mut count_after),
+        [4, 3, 2, 1]
+    );
+    let kept = with_session(&mut table, async |session| {
+        session.identity().await.unwrap()
+    });
+    assert_eq!(kept, Some(id));
+}
