@@ -1,20 +1,21 @@
-//! The data of one node: keys, fence counters and queues. The caller passes in the current time.
+//! The data of one node: the rules of `redlock-records` on a map. The caller passes in the current
+//! time.
 
-mod fences;
-mod queues;
-
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Bound,
-    time::Duration,
-};
+use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use redlock_core::{
-    Cursor, Fence, KeyState, LockEntry, LockPage, Resource, ResourceSet, Ticket, Token, Ttl, Vote,
+    Cursor, Fence, LockPage, Notification, Operation, Reply, Request, Resource, Token,
 };
+use redlock_records::{
+    StoreTime,
+    rules::{self, Lock, Rejection, State},
+};
+use smallvec::SmallVec;
 
-use self::{fences::FenceCounters, queues::Queues};
 use crate::clock::ServerTime;
+
+/// A value for each resource of a request. Most have only one, and need no allocation.
+type PerResource<T> = SmallVec<[T; 1]>;
 
 /// The data of one node, on a clock of whole milliseconds like that of Redis.
 ///
@@ -23,355 +24,257 @@ use crate::clock::ServerTime;
 /// millisecond longer.
 #[derive(Debug, Default)]
 pub(crate) struct Store {
-    keys: BTreeMap<Resource, StoredKey>,
-    pub(crate) fences: FenceCounters,
-    pub(crate) queues: Queues,
+    entries: BTreeMap<Resource, Entry>,
+    /// The largest counter that was dropped to save memory. No new counter starts below it.
+    floor: Fence,
+    /// How long an unused counter is kept; forever if `None`.
+    pub(crate) retention: Option<Duration>,
     /// The number of entries that the last [sweep](Self::sweep) has kept.
     kept: usize,
 }
 
-#[derive(Clone, Debug)]
-struct StoredKey {
-    token: Token,
-    /// The last millisecond in which the key exists.
-    expires: u64,
+#[derive(Debug, Default)]
+struct Entry {
+    state: State,
+    /// The millisecond of the last request with a fence.
+    counter_used: u64,
+    /// The first millisecond in which a release notifies all subscribers again.
+    throttled_until: u64,
 }
 
 impl Store {
+    /// What exists of a resource now.
+    pub(crate) fn state(&self, resource: &Resource, now: ServerTime) -> State {
+        let Some(entry) = self.entries.get(resource) else {
+            return State::default();
+        };
+        let mut state = entry.state.clone();
+        state.expire(now.into());
+        let unused = Duration::from_millis(now.millis().saturating_sub(entry.counter_used));
+        if state.holder().is_none() && self.retention.is_some_and(|retention| unused > retention) {
+            state.lock.counter = None;
+        }
+        state
+    }
+
+    /// Applies a rule to a resource.
+    pub(crate) fn change<T>(
+        &mut self,
+        resource: &Resource,
+        now: ServerTime,
+        rule: impl FnOnce(&mut State) -> T,
+    ) -> T {
+        let mut state = self.state(resource, now);
+        let output = rule(&mut state);
+        self.put(resource, state);
+        output
+    }
+
+    /// The stored state of a resource, including what has expired.
+    pub(crate) fn stored(&mut self, resource: &Resource) -> &mut State {
+        &mut self.entries.entry(resource.clone()).or_default().state
+    }
+
+    /// Executes a request. Also returns the resources whose keys it has deleted.
+    pub(crate) fn execute<'a>(
+        &mut self,
+        request: &'a Request,
+        now: ServerTime,
+    ) -> Result<(Reply, PerResource<&'a Resource>), Rejection> {
+        let resources = request.resources.iter();
+        let mut states: PerResource<_> = resources.map(|name| self.state(name, now)).collect();
+        let was_held: PerResource<_> = states
+            .iter()
+            .map(|state| state.holder().is_some())
+            .collect();
+        let is_fenced = matches!(
+            request.operation,
+            Operation::Acquire { fence: Some(_), .. } | Operation::RaiseFence(_)
+        );
+        if is_fenced {
+            self.start_counter(&mut states[0], request, now);
+        }
+        let reply = rules::execute(&mut states, request, now.into())?;
+
+        let mut released = PerResource::new();
+        for ((resource, state), was_held) in request.resources.iter().zip(states).zip(was_held) {
+            if was_held && state.holder().is_none() {
+                released.push(resource);
+            }
+            self.put(resource, state);
+            if is_fenced && let Some(entry) = self.entries.get_mut(resource) {
+                entry.counter_used = now.millis();
+            }
+        }
+        self.sweep(now);
+        Ok((reply, released))
+    }
+
     /// The keys that exist now, sorted by name, each with its token and expiry time.
     pub(crate) fn keys(
         &self,
         now: ServerTime,
     ) -> impl Iterator<Item = (&Resource, &Token, ServerTime)> {
-        let live = self.keys.iter().filter(move |(_, entry)| entry.exists(now));
-        live.map(|(resource, entry)| (resource, &entry.token, entry.end()))
+        self.entries.iter().filter_map(move |(resource, entry)| {
+            let key = entry.state.lock.key.as_ref()?;
+            let end = end(key.until);
+            (now < end).then_some((resource, &key.value, end))
+        })
     }
 
     /// When the key with this resource and token expires. `None` if there is no such key.
     pub(crate) fn end(&self, resource: &Resource, token: &Token) -> Option<ServerTime> {
-        let entry = self.keys.get(resource)?;
-        (entry.token == *token).then(|| entry.end())
-    }
-
-    pub(crate) fn remove(&mut self, resource: &Resource) {
-        self.keys.remove(resource);
+        let key = self.entries.get(resource)?.state.lock.key.as_ref()?;
+        (key.value == *token).then(|| end(key.until))
     }
 
     /// Deletes everything.
     pub(crate) fn clear(&mut self) {
-        self.keys.clear();
-        self.fences.clear();
-        self.queues = Queues::default();
-    }
-
-    /// The fence counter of a resource. It does not expire while its key exists.
-    pub(crate) fn counter(&self, resource: &Resource, now: ServerTime) -> Option<Fence> {
-        match self.entry(resource, now) {
-            Some(_) => self.fences.stored(resource),
-            None => self.fences.retained(resource, now),
-        }
-    }
-
-    /// Sets the keys of all resources, unless another client has one of them. Existing keys stay as
-    /// they are.
-    pub(crate) fn acquire(
-        &mut self,
-        resources: &ResourceSet,
-        token: &Token,
-        ticket: Option<Ticket>,
-        ttl: Ttl,
-        now: ServerTime,
-    ) -> Vote {
-        if let Some(refusal) = self.refusal(resources, token, ticket, now) {
-            if let Some(ticket) = ticket {
-                let refuses = |resource| {
-                    self.refusal_of(resource, token, Some(ticket), now)
-                        .is_some()
-                };
-                let refusing: Vec<_> = resources
-                    .iter()
-                    .filter(|&resource| refuses(resource))
-                    .collect();
-                self.queues.refused(&refusing, ticket, now);
-            }
-            return refusal;
-        }
-        for resource in resources {
-            if self.entry(resource, now).is_none() {
-                let expires = now.millis().saturating_add(ttl.as_millis());
-                let key = StoredKey {
-                    token: token.clone(),
-                    expires,
-                };
-                self.keys.insert(resource.clone(), key);
-                if let Some(ticket) = ticket {
-                    self.queues.served(resource, ticket, now);
-                }
-            }
-        }
-        self.sweep(now);
-        Vote::granted()
-    }
-
-    /// Like [`acquire`](Self::acquire), but with a fence. Returns `None` if the counter would
-    /// overflow.
-    pub(crate) fn acquire_fenced(
-        &mut self,
-        resource: &Resource,
-        token: &Token,
-        ticket: Option<Ticket>,
-        ttl: Ttl,
-        fence: Fence,
-        now: ServerTime,
-    ) -> Option<Vote> {
-        let is_taken =
-            self.entry(resource, now).is_some() || self.reserved(resource, ticket, now).is_some();
-        let counter = if is_taken {
-            self.fences.touch(resource, now)
-        } else {
-            // Increment the counter first, so that no key is set if it overflows.
-            Some(self.fences.increment(resource, fence, now)?)
-        };
-        let vote = self.acquire(&resource.into(), token, ticket, ttl, now);
-        Some(counter.map_or(vote, |counter| vote.with_fence(counter)))
-    }
-
-    /// Raises the fence counter to at least `fence`, if the token holds the resource.
-    pub(crate) fn raise_fence(
-        &mut self,
-        resource: &Resource,
-        token: &Token,
-        fence: Fence,
-        now: ServerTime,
-    ) -> Vote {
-        match self.entry(resource, now) {
-            Some(entry) if entry.token == *token => {
-                Vote::granted().with_fence(self.fences.raise(resource, fence, now))
-            }
-            Some(entry) => entry.refusal(now),
-            None => self
-                .reserved(resource, None, now)
-                .unwrap_or(Vote::not_held()),
-        }
-    }
-
-    /// Makes all keys exist for at least this long, if the token has all of them.
-    pub(crate) fn extend(
-        &mut self,
-        resources: &ResourceSet,
-        token: &Token,
-        ttl: Ttl,
-        now: ServerTime,
-    ) -> Vote {
-        if let Some(refusal) = self.refusal(resources, token, None, now) {
-            return refusal;
-        }
-        if resources
-            .iter()
-            .any(|resource| self.entry(resource, now).is_none())
-        {
-            return Vote::not_held();
-        }
-        let expires = now.millis().saturating_add(ttl.as_millis());
-        for resource in resources {
-            if let Some(entry) = self.keys.get_mut(resource) {
-                entry.expires = entry.expires.max(expires);
-            }
-        }
-        Vote::granted()
-    }
-
-    /// Deletes the keys that have this token, and reports their resources. Granted if all had it.
-    pub(crate) fn release(
-        &mut self,
-        resources: &ResourceSet,
-        token: &Token,
-        now: ServerTime,
-        mut released: impl FnMut(&Resource),
-    ) -> Vote {
-        let mut refusal = None;
-        for resource in resources {
-            match self.entry(resource, now) {
-                Some(entry) if entry.token == *token => {
-                    self.keys.remove(resource);
-                    released(resource);
-                }
-                // Of several refusals, one that names another holder is the most informative.
-                Some(entry) => refusal = Some(entry.refusal(now)),
-                None => match self.reserved(resource, None, now) {
-                    Some(reserved) => refusal = Some(reserved),
-                    None => refusal = refusal.or(Some(Vote::not_held())),
-                },
-            }
-        }
-        refusal.unwrap_or(Vote::granted())
+        self.entries.clear();
+        self.floor = Fence::default();
     }
 
     /// A page of the locks with this prefix.
     pub(crate) fn list(&self, prefix: &str, from: Option<&Cursor>, now: ServerTime) -> LockPage {
         let after =
             from.and_then(|cursor| Resource::new(str::from_utf8(cursor.as_bytes()).ok()?).ok());
-        let range = (
-            after.as_ref().map_or(Bound::Unbounded, Bound::Excluded),
-            Bound::Unbounded,
-        );
-        let held = self.keys.range::<Resource, _>(range).map(|(name, _)| name);
-        let names: BTreeSet<_> = held
-            .take(PAGE)
-            .chain(self.queues.reserved(range).take(PAGE))
-            .collect();
+        let start = after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+        let later = self.entries.range::<Resource, _>((start, Bound::Unbounded));
         // Keys with other prefixes also count towards the page size, as with `SCAN`.
-        let seen: Vec<_> = names.into_iter().take(PAGE).collect();
+        let seen: Vec<_> = later
+            .filter(|(_, entry)| !entry.state.is_free_for(None))
+            .map(|(name, _)| name)
+            .take(PAGE)
+            .collect();
         let next = seen
             .get(PAGE - 1)
             .map(|last| Cursor::new(last.as_str().as_bytes()));
-        let matching = seen
+        let locks = seen
             .into_iter()
-            .filter(|name| name.as_str().starts_with(prefix));
-        let locks = matching.filter_map(|resource| {
-            let (token, remaining) = match self.inspect(resource, now) {
-                KeyState::Held {
-                    token, remaining, ..
-                } => (Some(token), remaining),
-                KeyState::Reserved(_) => (None, None),
-                _ => return None,
-            };
-            Some(
-                LockEntry::new(resource.clone(), token, remaining)
-                    .with_waiting(self.queues.tickets(resource, now).count()),
-            )
-        });
+            .filter(|name| name.as_str().starts_with(prefix))
+            .filter_map(|name| self.state(name, now).entry(name.clone(), now.into()));
         LockPage::new(locks.collect(), next)
     }
 
-    /// Deletes the key, whichever token it has, and returns the token. Also deletes the queue.
-    pub(crate) fn reset(&mut self, resource: &Resource, now: ServerTime) -> Option<Token> {
-        self.queues.remove(resource);
-        self.entry(resource, now)?;
-        self.keys.remove(resource).map(|entry| entry.token)
+    /// Starts a throttle interval, which ends early with its queue. Returns false if one is
+    /// running.
+    pub(crate) fn start_throttle_interval(&mut self, resource: &Resource, now: ServerTime) -> bool {
+        let entry = self.entries.get_mut(resource);
+        let Some(entry) = entry.filter(|entry| !entry.state.queue.tickets().is_empty()) else {
+            return true;
+        };
+        let has_ended = entry.throttled_until <= now.millis();
+        if has_ended {
+            entry.throttled_until = now.millis().saturating_add(THROTTLE_MILLIS);
+        }
+        has_ended
     }
 
-    pub(crate) fn inspect(&self, resource: &Resource, now: ServerTime) -> KeyState {
-        match self.entry(resource, now) {
-            Some(entry) => KeyState::held(entry.token.clone(), Some(entry.remaining(now))),
-            None => match self.queues.reservation(resource, now) {
-                Some(reservation) => KeyState::Reserved(reservation.ticket),
-                None => KeyState::Free,
-            },
+    fn put(&mut self, resource: &Resource, state: State) {
+        let has_waiters = !state.queue.tickets().is_empty();
+        if !has_waiters && state.lock == Lock::default() {
+            self.entries.remove(resource);
+            return;
+        }
+        let entry = self.entries.entry(resource.clone()).or_default();
+        entry.state = state;
+        if !has_waiters {
+            entry.throttled_until = 0;
         }
     }
 
-    /// Removes expired keys and queues, and the counters of free resources, if the store has
-    /// doubled since the last sweep.
+    /// Prepares a counter that a request is about to set. The rules see only whole milliseconds, but
+    /// a counter must follow the microseconds of the clock, and start above the floor.
+    fn start_counter(&self, state: &mut State, request: &Request, now: ServerTime) {
+        let clock = Fence::new(now.micros());
+        let counter = state.lock.counter.unwrap_or(clock.max(self.floor));
+        match request.operation {
+            Operation::Acquire { .. } if state.is_free_for(request.ticket) => {
+                state.lock.counter = Some(counter.max(clock));
+            }
+            Operation::RaiseFence(_) if state.holder() == Some(&request.token) => {
+                state.lock.counter = Some(counter);
+            }
+            _ => {}
+        }
+    }
+
+    /// Removes the entries of free resources without waiters, if the store has doubled since the
+    /// last sweep.
     ///
-    /// So memory is proportional to the most locks that were held at once, and an acquire pays a
+    /// So memory is proportional to the most locks that were held at once, and a request pays a
     /// constant share of the work.
     fn sweep(&mut self, now: ServerTime) {
-        if self.keys.len() + self.fences.len() + self.queues.len() > SMALL.max(2 * self.kept) {
-            self.keys.retain(|_, key| key.exists(now));
-            self.fences
-                .retain(|resource| self.keys.contains_key(resource));
-            self.queues.remove_expired(now);
-            self.kept = self.keys.len() + self.fences.len() + self.queues.len();
+        if self.entries.len() > SMALL.max(2 * self.kept) {
+            self.entries.retain(|_, Entry { state, .. }| {
+                state.expire(now.into());
+                let is_used = !state.is_free_for(None) || !state.queue.tickets().is_empty();
+                if !is_used {
+                    self.floor = self.floor.max(state.lock.counter.unwrap_or_default());
+                }
+                is_used
+            });
+            self.kept = self.entries.len();
         }
-    }
-
-    /// Returns a refusal for the first resource that another client holds or has reserved, if any.
-    fn refusal(
-        &self,
-        resources: &ResourceSet,
-        token: &Token,
-        ticket: Option<Ticket>,
-        now: ServerTime,
-    ) -> Option<Vote> {
-        resources
-            .iter()
-            .find_map(|resource| self.refusal_of(resource, token, ticket, now))
-    }
-
-    /// Returns a refusal if another client holds or has reserved this resource.
-    fn refusal_of(
-        &self,
-        resource: &Resource,
-        token: &Token,
-        ticket: Option<Ticket>,
-        now: ServerTime,
-    ) -> Option<Vote> {
-        match self.entry(resource, now) {
-            Some(entry) if entry.token == *token => None,
-            Some(entry) => Some(entry.refusal(now)),
-            None => self.reserved(resource, ticket, now),
-        }
-    }
-
-    /// Returns a refusal if the resource has a reservation that this ticket cannot claim.
-    fn reserved(
-        &self,
-        resource: &Resource,
-        ticket: Option<Ticket>,
-        now: ServerTime,
-    ) -> Option<Vote> {
-        let reservation = self.queues.reservation(resource, now)?;
-        let remaining = Duration::from_millis(reservation.expires - now.millis());
-        let may_claim = ticket.is_some_and(|ticket| ticket <= reservation.ticket);
-        (!may_claim).then(|| Vote::held_by(reservation.ticket.fingerprint(), Some(remaining)))
-    }
-
-    fn entry(&self, resource: &Resource, now: ServerTime) -> Option<&StoredKey> {
-        self.keys.get(resource).filter(|entry| entry.exists(now))
     }
 }
 
-impl StoredKey {
-    const fn exists(&self, now: ServerTime) -> bool {
-        now.millis() <= self.expires
+/// Rounds down to the millisecond.
+impl From<ServerTime> for StoreTime {
+    fn from(time: ServerTime) -> Self {
+        Self::from_micros((time.millis() * 1000).cast_signed())
     }
+}
 
-    const fn remaining(&self, now: ServerTime) -> Duration {
-        Duration::from_millis(self.expires.saturating_sub(now.millis()))
-    }
-
-    const fn end(&self) -> ServerTime {
-        ServerTime::from_millis(self.expires.saturating_add(1))
-    }
-
-    fn refusal(&self, now: ServerTime) -> Vote {
-        Vote::held_by(self.token.fingerprint(), Some(self.remaining(now)))
-    }
+/// The first moment at which something that exists until this time is gone.
+const fn end(until: StoreTime) -> ServerTime {
+    ServerTime::from_millis(until.as_micros().unsigned_abs() / 1000 + 1)
 }
 
 /// How many keys one page scans. Kept small so that tests see several pages.
 const PAGE: usize = 8;
 
-/// A store with at most this many keys and counters is not swept.
+/// A store with at most this many entries is not swept.
 const SMALL: usize = 256;
+
+const THROTTLE_MILLIS: u64 = Notification::THROTTLE_INTERVAL.as_millis() as u64;
 
 #[cfg(test)]
 mod tests {
+    use redlock_core::{NodeResponse, Ttl};
+
     use super::*;
 
     const MS: u64 = 1_000_000;
+    const HOUR: u64 = 3_600_000 * MS;
 
-    fn resources() -> ResourceSet {
-        Resource::new("r").unwrap().into()
+    fn resource() -> Resource {
+        Resource::new("r").unwrap()
     }
 
-    fn token(name: &str) -> Token {
-        Token::from_bytes(name.as_bytes()).unwrap()
+    fn token() -> Token {
+        Token::from_bytes("a").unwrap()
     }
 
-    fn ttl(millis: u64) -> Ttl {
-        Ttl::new(Duration::from_millis(millis)).unwrap()
+    /// Returns the counter from the vote.
+    fn execute(store: &mut Store, operation: Operation, nanos: u64) -> Option<u64> {
+        let request = Request::new(resource(), token(), operation);
+        let (reply, _) = store
+            .execute(&request, ServerTime::from_nanos(nanos))
+            .unwrap();
+        NodeResponse::Vote(reply.vote).fence().map(Fence::get)
     }
 
-    fn acquire(store: &mut Store, name: &str, millis: u64, nanos: u64) -> Vote {
-        store.acquire(
-            &resources(),
-            &token(name),
-            None,
-            ttl(millis),
-            ServerTime::from_nanos(nanos),
-        )
+    /// Acquires for 10 ms.
+    fn acquire(store: &mut Store, fence: Option<u64>, nanos: u64) -> Option<u64> {
+        let ttl = Ttl::new(Duration::from_millis(10)).unwrap();
+        let fence = fence.map(Fence::new);
+        execute(store, Operation::Acquire { ttl, fence }, nanos)
+    }
+
+    fn counter(store: &Store, nanos: u64) -> Option<u64> {
+        let state = store.state(&resource(), ServerTime::from_nanos(nanos));
+        state.lock.counter.map(Fence::get)
     }
 
     #[test]
@@ -379,12 +282,51 @@ mod tests {
         for set in [0, 1, MS / 2, MS - 1] {
             let set = 7 * MS + set;
             let mut store = Store::default();
-            acquire(&mut store, "a", 10, set);
-            let exists = |store: &Store, at| store.keys(ServerTime::from_nanos(at)).count() == 1;
-            assert!(exists(&store, set + 10 * MS), "gone before its TTL");
-            assert!(!exists(&store, set + 11 * MS), "too late");
-            let end = store.end(resources().first(), &token("a")).unwrap().nanos();
-            assert!(exists(&store, end - 1) && !exists(&store, end));
+            acquire(&mut store, None, set);
+            let exists = |at| {
+                let now = ServerTime::from_nanos(at);
+                let is_held = store.state(&resource(), now).holder().is_some();
+                assert_eq!(store.keys(now).count(), usize::from(is_held));
+                is_held
+            };
+            assert!(exists(set + 10 * MS), "gone before its TTL");
+            assert!(!exists(set + 11 * MS), "too late");
+            let end = store.end(&resource(), &token()).unwrap().nanos();
+            assert!(exists(end - 1) && !exists(end));
         }
+    }
+
+    #[test]
+    fn a_counter_follows_the_microseconds_of_the_clock() {
+        let mut store = Store::default();
+        assert_eq!(acquire(&mut store, Some(0), 5_000), Some(6));
+        store.stored(&resource()).lock.counter = None;
+        let raise = Operation::RaiseFence(Fence::default());
+        assert_eq!(execute(&mut store, raise, 9_000), Some(9));
+    }
+
+    #[test]
+    fn an_unused_counter_is_kept_for_its_retention() {
+        let mut store = Store {
+            retention: Some(Duration::from_nanos(HOUR)),
+            ..Store::default()
+        };
+        let ahead = 24 * HOUR / 1000;
+        acquire(&mut store, Some(ahead), 0);
+        assert_eq!(acquire(&mut store, Some(0), HOUR), Some(ahead + 2));
+        assert_eq!(counter(&store, 2 * HOUR), Some(ahead + 2));
+        assert_eq!(counter(&store, 2 * HOUR + MS), None);
+        let restarted = acquire(&mut store, Some(0), 2 * HOUR + MS);
+        assert_eq!(restarted, Some((2 * HOUR + MS) / 1000 + 1));
+    }
+
+    #[test]
+    fn a_counter_does_not_expire_while_its_key_exists() {
+        let mut store = Store {
+            retention: Some(Duration::ZERO),
+            ..Store::default()
+        };
+        assert_eq!(acquire(&mut store, Some(0), 0), Some(1));
+        assert_eq!(counter(&store, 9 * MS), Some(1));
     }
 }

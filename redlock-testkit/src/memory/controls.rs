@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use redlock_core::{Capability, Fence, Moment, Operation, Resource, RestartPolicy, Ticket, Token};
+use redlock_records::rules::Queue;
 
 use super::{MemoryNode, state::Health};
 use crate::clock::ClockRate;
@@ -193,7 +194,8 @@ impl MemoryNode {
         let now = self.now();
         let state = self.state();
         let now = state.clock.read(now);
-        state.store.queues.tickets(resource, now).collect()
+        let queue = state.store.state(resource, now).queue;
+        queue.tickets().iter().copied().collect()
     }
 
     /// The ticket for which a resource is reserved, if any.
@@ -202,13 +204,15 @@ impl MemoryNode {
         let now = self.now();
         let state = self.state();
         let now = state.clock.read(now);
-        let reservation = state.store.queues.reservation(resource, now)?;
-        Some(reservation.ticket)
+        state.store.state(resource, now).reserved_for()
     }
 
     /// Deletes the queue and the reservation of a resource, without a notification.
     pub fn forget_queue(&self, resource: &Resource) {
-        self.state().store.queues.remove(resource);
+        let mut state = self.state();
+        let stored = state.store.stored(resource);
+        stored.queue = Queue::default();
+        stored.lock.reservation = None;
     }
 
     /// When the key of this resource and token expires, in true time. This can be in the past.
@@ -221,7 +225,7 @@ impl MemoryNode {
 
     /// Deletes the key of a resource, as an eviction or an operator's `DEL` does.
     pub fn evict(&self, resource: &Resource) {
-        self.state().store.remove(resource);
+        self.state().store.stored(resource).lock.key = None;
     }
 
     /// The [fence counter](Operation::Acquire::fence) of a resource, if there is one.
@@ -229,18 +233,19 @@ impl MemoryNode {
     pub fn counter(&self, resource: &Resource) -> Option<Fence> {
         let now = self.now();
         let state = self.state();
-        state.store.counter(resource, state.clock.read(now))
+        let now = state.clock.read(now);
+        state.store.state(resource, now).lock.counter
     }
 
     /// Deletes the fence counter of a resource. Fencing tokens rely on this not happening.
     pub fn forget_counter(&self, resource: &Resource) {
-        self.state().store.fences.remove(resource);
+        self.state().store.stored(resource).lock.counter = None;
     }
 
     /// From now on, the node deletes fence counters that were not used for this long on the
     /// server's clock, unless their key exists. At first, it keeps them forever.
     pub fn keep_counters_for(&self, retention: Duration) {
-        self.state().store.fences.retention = Some(retention);
+        self.state().store.retention = Some(retention);
     }
 
     /// The calls so far.

@@ -5,7 +5,6 @@ use std::{mem, sync::Arc, time::Duration};
 use redlock_core::{
     Capability, Cursor, Delivery, Drift, FailureKind, KeyState, LockPage, Moment, NodeError,
     Notification, Operation, Reply, Request, Resource, ResourceSet, RestartPolicy, Ticket, Token,
-    Vote,
 };
 
 use super::{CallCounts, MemoryNode, subscribers::Subscribers};
@@ -104,78 +103,31 @@ impl State {
 
     pub(super) fn call(&mut self, request: &Request, now: ServerTime) -> Result<Reply, NodeError> {
         self.calls.count(request.operation);
-        let Request {
-            resources,
-            token,
-            operation,
-            ticket,
-            ..
-        } = request;
-        let ticket = ticket.filter(|_| self.capabilities.contains(&Capability::Queue));
-        if resources.len() > 1 {
+        let mut request = request.clone();
+        if !self.capabilities.contains(&Capability::Queue) {
+            request.ticket = None;
+        }
+        if request.resources.len() > 1 {
             self.check_support(Capability::MultiLock)?;
         }
-        self.check_restart_policy(*operation, now)?;
-        let store = &mut self.store;
-        let vote = match (*operation, resources.only()) {
-            (Operation::Acquire { ttl, fence: None }, _) => {
-                store.acquire(resources, token, ticket, ttl, now)
+        let operation = request.operation;
+        self.check_restart_policy(operation, now)?;
+        if let Operation::Acquire { fence: Some(_), .. } | Operation::RaiseFence(_) = operation {
+            self.check_support(Capability::Fencing)?;
+        }
+        let executed = self.store.execute(&request, now);
+        let (reply, released) = executed.map_err(|why| self.refused(why.kind, why.reason))?;
+        if operation == (Operation::Release { notify: true }) {
+            for resource in released {
+                self.notify(resource, now);
             }
-            (
-                Operation::Acquire {
-                    ttl,
-                    fence: Some(fence),
-                },
-                Some(resource),
-            ) => {
-                self.check_support(Capability::Fencing)?;
-                let vote = self
-                    .store
-                    .acquire_fenced(resource, token, ticket, ttl, fence, now);
-                vote.ok_or_else(|| self.rejected("the fence counter is exhausted"))?
-            }
-            (Operation::RaiseFence(fence), Some(resource)) => {
-                self.check_support(Capability::Fencing)?;
-                self.store.raise_fence(resource, token, fence, now)
-            }
-            (Operation::Extend { ttl }, _) => store.extend(resources, token, ttl, now),
-            (Operation::Release { notify: false }, _) => {
-                store.release(resources, token, now, |_| {})
-            }
-            (Operation::Release { notify: true }, _) => {
-                let mut released = Vec::new();
-                let vote = store.release(resources, token, now, |name| released.push(name.clone()));
-                if let Some(ticket) = ticket {
-                    for resource in resources {
-                        store.queues.join(resource, ticket, now);
-                    }
-                }
-                for resource in &released {
-                    self.pass_on(resource, now);
-                }
-                vote
-            }
-            _ => return Err(self.unsupported()),
-        };
-        let mut reply = Reply::from(vote);
-        if let (Operation::Acquire { .. }, Vote::Refused(_)) = (operation, vote) {
-            let queues = &self.store.queues;
-            let numbers = || resources.iter().flat_map(|name| queues.numbers(name, now));
-            reply.holder = resources
-                .iter()
-                .find_map(|name| match self.store.inspect(name, now) {
-                    KeyState::Held { token, .. } => Some(token),
-                    _ => None,
-                });
-            reply.first_ticket = numbers().min();
-            reply.last_ticket = numbers().max();
         }
         Ok(reply)
     }
 
     pub(super) fn inspect(&mut self, resource: &Resource, now: ServerTime) -> KeyState {
         self.calls.inspect += 1;
-        self.store.inspect(resource, now)
+        self.store.state(resource, now).inspect(now.into())
     }
 
     pub(super) fn inspect_all(
@@ -186,7 +138,7 @@ impl State {
         self.calls.inspect += 1;
         resources
             .iter()
-            .map(|resource| self.store.inspect(resource, now))
+            .map(|resource| self.store.state(resource, now).inspect(now.into()))
             .collect()
     }
 
@@ -211,8 +163,13 @@ impl State {
         self.calls.leave_queue += 1;
         self.check_support(Capability::Queue)?;
         for resource in resources {
-            if self.store.queues.leave(resource, ticket, now) {
-                self.pass_on(resource, now);
+            let had_reservation = self.store.change(resource, now, |state| {
+                let had_reservation = state.reserved_for() == Some(ticket);
+                state.leave(ticket, now.into());
+                had_reservation
+            });
+            if had_reservation {
+                self.notify(resource, now);
             }
         }
         Ok(())
@@ -225,7 +182,7 @@ impl State {
     ) -> Result<usize, NodeError> {
         self.calls.queue_length += 1;
         self.check_support(Capability::Queue)?;
-        Ok(self.store.queues.tickets(resource, now).count())
+        Ok(self.store.state(resource, now).queue.tickets().len())
     }
 
     pub(super) fn list(
@@ -246,8 +203,8 @@ impl State {
     ) -> Result<Option<Token>, NodeError> {
         self.calls.reset += 1;
         self.check_support(Capability::Admin)?;
-        let was_free = self.store.inspect(resource, now) == KeyState::Free;
-        let token = self.store.reset(resource, now);
+        let was_free = self.store.state(resource, now).is_free_for(None);
+        let token = self.store.change(resource, now, |state| state.reset());
         if !was_free {
             self.subscribers
                 .notify(resource, Notification::default(), None);
@@ -255,9 +212,10 @@ impl State {
         Ok(token)
     }
 
-    fn pass_on(&mut self, resource: &Resource, now: ServerTime) {
-        let next = self.store.queues.pass_on(resource, now);
-        let only = next.filter(|_| !self.store.queues.start_throttle_interval(resource, now));
+    /// Notifies subscribers that a resource has been passed on.
+    fn notify(&mut self, resource: &Resource, now: ServerTime) {
+        let next = self.store.state(resource, now).reserved_for();
+        let only = next.filter(|_| !self.store.start_throttle_interval(resource, now));
         self.subscribers
             .notify(resource, Notification::new(next), only);
     }
@@ -291,11 +249,12 @@ impl State {
         if let Some(max_ttl) = self.restart_policy.max_ttl()
             && ttl > max_ttl
         {
-            return Err(self.rejected(format!(
+            let reason = format!(
                 "the TTL of {:?} is longer than {:?}, the limit of the quarantine",
                 ttl.get(),
                 max_ttl.get()
-            )));
+            );
+            return Err(self.refused(FailureKind::Rejected, reason));
         }
         let remaining = self.quarantine(now);
         if matches!(operation, Operation::Acquire { .. }) && !remaining.is_zero() {
@@ -318,8 +277,8 @@ impl State {
         NodeError::unsupported(Arc::clone(&self.label)).with_delivery(Delivery::Refused)
     }
 
-    fn rejected(&self, reason: impl Into<String>) -> NodeError {
-        let error = NodeError::new(Arc::clone(&self.label), FailureKind::Rejected);
+    fn refused(&self, kind: FailureKind, reason: impl Into<String>) -> NodeError {
+        let error = NodeError::new(Arc::clone(&self.label), kind);
         error
             .with_delivery(Delivery::Refused)
             .with_source(reason.into())
