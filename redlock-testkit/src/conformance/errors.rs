@@ -27,7 +27,6 @@ pub(super) async fn unsupported_requests_are_rejected(context: &Context<'_>) -> 
         unsupported("list", node.list("", None).await)?;
         unsupported("reset", node.reset(&name).await)?;
     }
-    // The rules of the queue need notifications, so they are skipped for some nodes with a queue.
     if node.info().supports(Capability::Queue) {
         let kind = node
             .queue_length(&name)

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use redlock_core::{
-    Fence, KeyState, NodeResponse, Notification, Operation, Refusal, Reply, Request, Resource,
-    ResourceSet, Ticket, Vote,
+    Capability, Fence, KeyState, NodeResponse, Notification, Operation, Refusal, Reply, Request,
+    Resource, ResourceSet, Ticket, Vote,
 };
 
 use super::{
@@ -25,7 +25,7 @@ pub(super) async fn a_release_reserves_the_lock_for_the_smallest_ticket(
 ) -> RuleResult {
     let name = resource("r");
     // All these tickets have the same ID.
-    let mut subscriber = TestSubscriber::with_ticket(&context.node, &name, ticket(2)).await?;
+    let mut subscriber = subscribe_if_supported(context, &name, ticket(2)).await?;
     line_up(context, &[10, 2, 9, 2]).await?;
     let mut holder = token("holder");
     for number in [2, 9, 10] {
@@ -33,11 +33,14 @@ pub(super) async fn a_release_reserves_the_lock_for_the_smallest_ticket(
             "a release",
             context.node.release_and_notify(&name, &holder).await?,
         )?;
-        let next = subscriber.next(context).await?.next;
-        ensure!(
-            next == Some(ticket(number)),
-            "at the turn of {number}, {next:?} was called."
-        );
+        if let Some(subscriber) = &mut subscriber {
+            let next = subscriber.next(context).await?.next;
+            ensure!(
+                next == Some(ticket(number)),
+                "at the turn of {number}, {next:?} was called."
+            );
+        }
+        expect_reserved(context, &name, number).await?;
         granted(
             "a claim",
             acquire(context, &name, ticket(number)).await?.vote,
@@ -199,11 +202,17 @@ pub(super) async fn leaving_passes_the_reservation_on(context: &Context<'_>) -> 
     let name = reserve(context, &[1, 2, 3]).await?;
     let node = &context.node;
     let names = ResourceSet::from(&name);
-    let mut subscriber = TestSubscriber::with_ticket(node, &name, ticket(3)).await?;
+    let mut subscriber = subscribe_if_supported(context, &name, ticket(3)).await?;
     node.leave_queue(&names, ticket(2)).await?;
     expect_reserved(context, &name, 1).await?;
     for (leaving, expected) in [(1, Some(ticket(3))), (3, None)] {
         node.leave_queue(&names, ticket(leaving)).await?;
+        if let Some(next) = expected {
+            expect_reserved(context, &name, next.number()).await?;
+        }
+        let Some(subscriber) = &mut subscriber else {
+            continue;
+        };
         let mut next = subscriber.next(context).await?.next;
         // In a cluster, a subscriber can still receive the notification of the first release.
         if next == Some(ticket(1)) {
@@ -302,6 +311,19 @@ pub(super) async fn a_reset_clears_the_queue(context: &Context<'_>) -> RuleResul
 /// A ticket whose reservation outlasts any check.
 fn ticket(number: u64) -> Ticket {
     Ticket::after(number - 1, 0, MINUTE.get())
+}
+
+/// Subscribes as the waiter with this ticket. A queue also works without notifications.
+async fn subscribe_if_supported(
+    context: &Context<'_>,
+    name: &Resource,
+    ticket: Ticket,
+) -> RuleResult<Option<TestSubscriber>> {
+    if !context.node.info().supports(Capability::Notifications) {
+        return Ok(None);
+    }
+    let subscriber = TestSubscriber::with_ticket(&context.node, name, ticket).await?;
+    Ok(Some(subscriber))
 }
 
 /// Acquires for an hour with a ticket, whose text is also the token.

@@ -281,31 +281,31 @@ macro_rules! conformance_rules {
                 "`reset` fails for a key that was not set by a lock, and does not change it.";
             listing_an_unreachable_store_is_an_error in admin [admin outages]:
                 "If the store is unreachable, `list` and `reset` fail.";
-            a_release_reserves_the_lock_for_the_smallest_ticket in queue [queue notifications]:
+            a_release_reserves_the_lock_for_the_smallest_ticket in queue [queue]:
                 "A release reserves the lock for the smallest ticket, whenever that was stored, and names it.";
             all_waiters_are_notified_after_a_throttle_interval in queue [queue notifications]:
                 "After a throttle interval, the next turn is reported to all subscribers.";
-            a_reservation_is_not_a_lock in queue [queue notifications]:
+            a_reservation_is_not_a_lock in queue [queue]:
                 "A reserved resource is refused to other clients, and has no holder.";
-            a_refusal_contains_the_highest_number in queue [queue notifications]:
+            a_refusal_contains_the_highest_number in queue [queue]:
                 "A refusal contains the highest number in the queue and the reservation.";
-            a_claim_gets_the_whole_ttl in queue [queue notifications]:
+            a_claim_gets_the_whole_ttl in queue [queue]:
                 "An acquire with the ticket of a reservation sets the key for its whole TTL.";
-            a_claim_increments_the_counter in queue [queue notifications fencing]:
+            a_claim_increments_the_counter in queue [queue fencing]:
                 "An acquire with the ticket of a reservation increases the fence counter.";
-            a_smaller_ticket_takes_over_a_reservation in queue [queue notifications]:
+            a_smaller_ticket_takes_over_a_reservation in queue [queue]:
                 "A smaller ticket can claim a reservation, whose ticket returns to the queue.";
-            an_expired_reservation_clears_the_queue in queue [queue notifications]:
+            an_expired_reservation_clears_the_queue in queue [queue]:
                 "A reservation expires, and the next acquire with a ticket then deletes the queue.";
-            leaving_passes_the_reservation_on in queue [queue notifications]:
+            leaving_passes_the_reservation_on in queue [queue]:
                 "`leave_queue` removes a ticket, and passes its reservation on.";
-            a_release_with_a_ticket_puts_it_back in queue [queue notifications]:
+            a_release_with_a_ticket_puts_it_back in queue [queue]:
                 "A release with a ticket stores it before the lock is passed on.";
-            a_full_queue_keeps_the_smallest_tickets in queue [queue notifications]:
+            a_full_queue_keeps_the_smallest_tickets in queue [queue]:
                 "A queue keeps the smallest 1,024 tickets.";
-            a_ticket_waits_for_each_of_several_resources in queue [queue notifications multi_lock]:
+            a_ticket_waits_for_each_of_several_resources in queue [queue multi_lock]:
                 "A ticket for several resources is stored in each queue, and keeps reservations until all are free.";
-            a_reset_clears_the_queue in queue [queue notifications admin]:
+            a_reset_clears_the_queue in queue [queue admin]:
                 "`list` counts the tickets and includes reservations, and `reset` deletes both.";
             nothing_is_granted_in_quarantine in quarantine [quarantine]:
                 "In quarantine, an acquire fails with the remaining time.";

@@ -104,7 +104,7 @@ mod rules {
         #[tokio::test(start_paused = true)]
         Store(MinimalNode::default()),
         lacking:
-            multi_lock, fencing, notifications, admin, quarantine, server_id, other_data, outages,
+            multi_lock, fencing, notifications, queue, admin, quarantine, server_id, other_data, outages,
             an_extension_adds_no_expiry, no_credentials_are_shown,
             lost_scripts_are_loaded_again, a_closed_connection_is_replaced
     }

@@ -38,7 +38,7 @@ async fn rules_of_unsupported_features_are_not_applicable_and_one_word_lists_the
     for (capability, word, expected) in [
         (Capability::MultiLock, "multi_lock", 13),
         (Capability::Fencing, "fencing", 17),
-        (Capability::Notifications, "notifications", 28),
+        (Capability::Notifications, "notifications", 16),
         (Capability::Queue, "queue", 13),
         (Capability::Admin, "admin", 12),
     ] {

@@ -118,6 +118,7 @@ redlock_testkit::conformance_tests! {
     Sqlite::new(),
     lacking:
         notifications,
+        queue,
         fencing,
         admin,
         quarantine,
