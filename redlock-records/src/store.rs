@@ -18,7 +18,8 @@ pub trait RecordStore: Send + Sync + 'static {
     /// The name of the store in errors and logs. It never changes, and contains no password.
     fn label(&self) -> &str;
 
-    /// Opens a connection. The node keeps up to four, and drops one after any error.
+    /// Opens a connection. The node keeps up to four. After any error, it drops that one and all
+    /// idle ones.
     ///
     /// # Errors
     ///

@@ -1,13 +1,14 @@
 //! Runs the requests of a node on the library's thread: [`RecordNode`].
 
 mod pool;
+mod sync;
 #[cfg(test)]
 mod tests;
 mod turns;
 
 use std::{
     slice,
-    sync::{Arc, Mutex, MutexGuard, Once, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, Once},
     time::{Duration, Instant},
 };
 
@@ -19,7 +20,7 @@ use redlock_core::{
 };
 use tokio::{runtime::Handle, sync::oneshot};
 
-use self::{pool::Pool, turns::Turns};
+use self::{pool::Pool, sync::locked, turns::Turns};
 use crate::{
     rules::State,
     session::{Result, Session},
@@ -108,26 +109,31 @@ impl RecordNode {
         .await
     }
 
-    /// Opens a connection, and reads the identity of the store.
+    /// Opens a connection and reads the identity of the store, unless another caller does so first.
     async fn identify(&self) -> Result<()> {
         let node = self.clone();
         // The time limit includes the wait for the pool, and needs the timers of the thread.
         let task = self.thread()?.spawn(async move {
-            let read = node.run(&[], |session| session.identity().boxed());
-            node.0.pool.in_time(read).await
+            let pool = &node.0.pool;
+            let read = async {
+                let mut connection = pool.get().await;
+                if pool.is_connected() {
+                    return Ok(None);
+                }
+                Session::new(node.label(), &mut connection).identity().await
+            };
+            if let Some(id) = pool.in_time(read).await? {
+                *node.id() = Some(id);
+            }
+            Ok(())
         });
-        let id = task.await.map_err(|_| self.panicked())?;
-        *self.id() = id.map_err(|error| error.with_delivery(Delivery::NotSent))?;
-        Ok(())
+        let result: Result<()> = task.await.map_err(|_| self.panicked())?;
+        result.map_err(|error| error.with_delivery(Delivery::NotSent))
     }
 
     /// Starts a sweep in the background, unless the last one began recently.
     fn sweep_if_due(&self) {
-        let mut due = self
-            .0
-            .next_sweep
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut due = locked(&self.0.next_sweep);
         let now = Instant::now();
         if *due <= now
             && let Ok(thread) = self.thread()
@@ -160,7 +166,7 @@ impl RecordNode {
     }
 
     fn id(&self) -> MutexGuard<'_, Option<ServerId>> {
-        self.0.id.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0.id)
     }
 
     fn panicked(&self) -> NodeError {

@@ -2,19 +2,20 @@
 
 use std::{
     sync::{
-        Mutex, MutexGuard, PoisonError, Weak,
+        Mutex, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use futures::future::join_all;
-use redlock_core::{FailureKind, NodeError, async_trait};
+use redlock_core::{NodeError, async_trait};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::{Instant, sleep_until, timeout},
 };
 
+use super::sync::locked;
 use crate::{
     session::Result,
     store::{Record, RecordConnection, RecordKey, RecordStore, Snapshot},
@@ -28,6 +29,8 @@ pub(super) struct Pool {
     idle: Mutex<Vec<(Connection, Instant)>>,
     /// Whether the latest step has succeeded, and no connection has been closed since.
     is_connected: AtomicBool,
+    /// The latest error of a new connection, and its time.
+    last_failure: Mutex<Option<(NodeError, Instant)>>,
 }
 
 type Connection = Box<dyn RecordConnection>;
@@ -48,6 +51,7 @@ impl Pool {
             permits: Semaphore::new(MAX_CONNECTIONS),
             idle: Mutex::default(),
             is_connected: AtomicBool::new(false),
+            last_failure: Mutex::default(),
         }
     }
 
@@ -60,7 +64,7 @@ impl Pool {
             .expect("the semaphore is never closed");
         Pooled {
             pool: self,
-            connection: self.idle().pop().map(|(connection, _)| connection),
+            connection: locked(&self.idle).pop().map(|(connection, _)| connection),
             _permit: permit,
         }
     }
@@ -71,8 +75,7 @@ impl Pool {
 
     /// Awaits an answer for at most [`STEP_TIMEOUT`].
     pub(super) async fn in_time<T>(&self, answer: impl Future<Output = Result<T>>) -> Result<T> {
-        let timed_out = |_| NodeError::timed_out(self.store.label(), STEP_TIMEOUT);
-        timeout(STEP_TIMEOUT, answer).await.map_err(timed_out)?
+        self.within(STEP_TIMEOUT, answer).await
     }
 
     /// Closes idle connections, for as long as the pool exists.
@@ -83,8 +86,7 @@ impl Pool {
             let Some(pool) = Weak::upgrade(&pool) else {
                 return;
             };
-            let unused: Vec<_> = pool
-                .idle()
+            let unused: Vec<_> = locked(&pool.idle)
                 .extract_if(.., |(_, used)| *used < since)
                 .collect();
             pool.is_connected
@@ -94,12 +96,19 @@ impl Pool {
         }
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<(Connection, Instant)>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    async fn within<T>(&self, limit: Duration, step: impl Future<Output = Result<T>>) -> Result<T> {
+        let timed_out = |_| NodeError::timed_out(self.store.label(), limit);
+        timeout(limit, step).await.map_err(timed_out)?
     }
 }
 
 impl Pooled<'_> {
+    async fn read_within(&mut self, limit: Duration, keys: &[RecordKey]) -> Result<Snapshot> {
+        let mut connection = self.take().await?;
+        let result = self.pool.within(limit, connection.read(keys)).await;
+        self.finish(connection, result)
+    }
+
     /// Takes the connection out for one step, and opens it if necessary.
     async fn take(&mut self) -> Result<Connection> {
         match self.connection.take() {
@@ -116,7 +125,7 @@ impl Pooled<'_> {
         match result {
             Ok(_) => self.connection = Some(connection),
             // The others are probably broken too, or lead to a former primary.
-            Err(_) => self.pool.idle().clear(),
+            Err(_) => locked(&self.pool.idle).clear(),
         }
         result
     }
@@ -124,18 +133,24 @@ impl Pooled<'_> {
 
 #[async_trait]
 impl RecordConnection for Pooled<'_> {
+    /// The server or the network may have closed a connection while it was idle. Only a read can be
+    /// repeated on a new one, and each request begins with a read.
     async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot> {
-        loop {
-            let was_open = self.connection.is_some();
-            let mut connection = self.take().await?;
-            let result = self.pool.in_time(connection.read(keys)).await;
-            match self.finish(connection, result) {
-                // The server may have closed the connection while it was idle. Only a read can be
-                // repeated on a new one, and each request begins with a read.
-                Err(error) if was_open && error.kind() != FailureKind::TimedOut => {}
-                result => return result,
-            }
+        if self.connection.is_some()
+            && let Ok(snapshot) = self.read_within(LONGEST_SILENCE, keys).await
+        {
+            return Ok(snapshot);
         }
+        // Otherwise, each request would log in to a server that cannot be used.
+        if let Some((error, failed_at)) = &*locked(&self.pool.last_failure)
+            && failed_at.elapsed() < RECONNECT_PAUSE
+        {
+            return Err(error.clone());
+        }
+        let result = self.read_within(STEP_TIMEOUT, keys).await;
+        result.inspect_err(|error| {
+            *locked(&self.pool.last_failure) = Some((error.clone(), Instant::now()));
+        })
     }
 
     async fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> Result<bool> {
@@ -160,16 +175,20 @@ impl RecordConnection for Pooled<'_> {
 impl Drop for Pooled<'_> {
     fn drop(&mut self) {
         if let Some(connection) = self.connection.take() {
-            self.pool.idle().push((connection, Instant::now()));
+            locked(&self.pool.idle).push((connection, Instant::now()));
         }
     }
 }
 
 const MAX_CONNECTIONS: usize = 4;
 
-/// Longer than the stalls of an ordinary day, and short enough to renew a lock with the default TTL
-/// on a new connection.
+/// Longer than the stalls of an ordinary day.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// When a read gives up on an old connection. This leaves time to renew a lock on a new one.
+const LONGEST_SILENCE: Duration = Duration::from_secs(2);
+
+const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A connection is closed after it has been idle for this long, or up to twice as long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -27,6 +27,7 @@ struct Server {
     /// What happens to the next swaps.
     swap_faults: Mutex<VecDeque<Fault>>,
     opened: AtomicUsize,
+    reads: AtomicUsize,
     closed_properly: AtomicUsize,
 }
 
@@ -68,6 +69,7 @@ impl RecordStore for Store {
 #[async_trait]
 impl RecordConnection for Store {
     async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot> {
+        self.0.reads.fetch_add(1, SeqCst);
         suffer(&self.0.read_faults).await?;
         Ok(self.table().read(keys))
     }
@@ -232,19 +234,42 @@ async fn a_lock_starts_a_sweep_of_all_old_records() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_connection_is_given_up() {
+async fn a_silent_connection_is_replaced() {
     let store = Store::default();
     let pool = Pool::new(store.clone());
     pool.get().await.read(&[]).await.unwrap();
     store.fail_read(Fault::Hang);
     let start = tokio::time::Instant::now();
-    let error = pool.get().await.read(&[]).await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::TimedOut);
+    pool.get().await.read(&[]).await.unwrap();
+    assert_eq!(start.elapsed(), Duration::from_secs(2));
+    assert_eq!(store.0.opened.load(SeqCst), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_connection_that_fails_is_followed_by_a_pause() {
+    let store = Store::default();
+    let pool = Pool::new(store.clone());
+    store.fail_read(Fault::Hang);
+    let start = tokio::time::Instant::now();
+    for _ in 0..10 {
+        let error = pool.get().await.read(&[]).await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::TimedOut);
+    }
     assert_eq!(start.elapsed(), Duration::from_secs(5));
+    assert_eq!(store.0.opened.load(SeqCst), 1);
     assert!(!pool.is_connected());
 
+    sleep(Duration::from_millis(100)).await;
     pool.get().await.read(&[]).await.unwrap();
-    assert_eq!(store.0.opened.load(SeqCst), 2);
+}
+
+#[tokio::test]
+async fn a_thousand_callers_connect_with_at_most_four_reads() {
+    let store = Store::default();
+    let node = RecordNode::new(store.clone());
+    let connects: Vec<_> = (0..1000).map(|_| node.connect().unwrap()).collect();
+    try_join_all(connects).await.unwrap();
+    assert!((1..=4).contains(&store.0.reads.load(SeqCst)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,7 +2,7 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use futures::{
@@ -11,6 +11,8 @@ use futures::{
     future::{Shared, join_all},
 };
 use redlock_core::Resource;
+
+use super::sync::locked;
 
 /// The end of the latest request about each resource that has one.
 #[derive(Clone, Default)]
@@ -34,7 +36,7 @@ impl Turns {
     pub(super) fn take(&self, names: &[Resource]) -> Turn {
         let (running, end) = oneshot::channel();
         let end = end.shared();
-        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = locked(&self.0);
         let earlier = names
             .iter()
             .filter_map(|name| latest.insert(name.clone(), end.clone()));
@@ -58,7 +60,7 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let mut latest = self.turns.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = locked(&self.turns.0);
         for name in &self.names {
             if latest.get(name).is_some_and(|end| end.ptr_eq(&self.end)) {
                 latest.remove(name);
