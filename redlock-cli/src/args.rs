@@ -7,7 +7,7 @@ use clap_complete::Shell;
 
 use crate::{duration, finding::Kind, outcome::Format};
 
-/// Acquire, release and inspect distributed locks on Redis, Valkey or PostgreSQL.
+/// Acquire, release and inspect distributed locks on Redis, Valkey, PostgreSQL or MySQL.
 ///
 /// A lock is held while a majority of the nodes stores it, and ends when its TTL has passed.
 /// Durations need a unit: 500ms, 10s, "1m 30s".
@@ -25,8 +25,9 @@ pub(crate) struct Cli {
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Common {
     /// A node: `redis://[[user]:password@]host[:port][/database]`, rediss://… for TLS,
-    /// unix:///path, or `postgres://user[:password]@host[:port]/database`. Repeat the option for
-    /// each node, or list all nodes in REDLOCK_NODES, separated by spaces or commas
+    /// unix:///path, `postgres://user[:password]@host[:port]/database`, or the same with mysql://.
+    /// Repeat the option for each node, or list all nodes in REDLOCK_NODES, separated by spaces or
+    /// commas
     ///
     /// A cluster is one node: `redis-cluster://host:port?node=other:port`. So is the master that
     /// sentinels name: `redis-sentinel://host:port?sentinelServiceName=main&node=other:port`.
@@ -35,27 +36,33 @@ pub(crate) struct Common {
     /// `sslmode=verify-full` for TLS. The URL can also have the parameters `schema=NAME`,
     /// `table=NAME`, and `pgbouncer=true` behind a pooler.
     ///
+    /// A URL of MySQL or MariaDB begins with mysql:// or mariadb://. Add `ssl-mode=verify_identity`
+    /// for TLS, and `table=NAME` for another table.
+    ///
     /// Other users of this machine can see the command line. A URL with a password belongs in
     /// REDLOCK_NODES. There, write a space in a password as %20. A comma separates nodes only
     /// before a scheme, so `postgres://a,b/shop` is one node.
     #[arg(long = "node", value_name = "URL", global = true)]
     pub(crate) nodes: Vec<String>,
     /// How long a node may take to answer. The default is 2s, or a quarter of the TTL if that is
-    /// less. Connecting may take another 3s, or this long if that is more
+    /// less. Connecting may take another 3s, or this long if that is more. MySQL has at most 5s to
+    /// connect, and for each statement
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, global = true)]
     pub(crate) timeout: Option<Duration>,
     /// A prefix for all keys, such as app:. Programs that share the locks need the same one
     #[arg(long, value_name = "TEXT", env = "REDLOCK_KEY_PREFIX", global = true)]
     pub(crate) key_prefix: Option<String>,
     /// Reject nodes that can lose held locks: by eviction when their memory is full, or in a
-    /// restart. For `doctor`, exit with 1 if there is any risk
+    /// restart. On MySQL, also reject one of several writable members. For `doctor`, exit with 1 if
+    /// there is any risk
     #[arg(long, env = "REDLOCK_STRICT", value_parser = FalseyValueParser::new(), global = true)]
     pub(crate) strict: bool,
     /// After a Redis node has restarted, do not use it until all locks that it may have forgotten
     /// have expired. Give the longest TTL of any client. All clients must use the same value
     #[arg(long, value_name = "MAX_TTL", env = "REDLOCK_QUARANTINE", value_parser = duration::parse, global = true)]
     pub(crate) quarantine: Option<Duration>,
-    /// For TLS, trust the certificate authorities in this PEM file instead of those of the system
+    /// For TLS, trust the certificate authorities in this PEM file instead of those of the system.
+    /// For MySQL, public authorities are still trusted
     #[arg(long, value_name = "FILE", env = "REDLOCK_CACERT", global = true)]
     pub(crate) cacert: Option<PathBuf>,
     /// For TLS, send the client certificate in this PEM file. Needs --key
@@ -92,12 +99,13 @@ pub(crate) enum Command {
     List(List),
     Reset(Reset),
     Doctor(Doctor),
-    /// Print the SQL that creates the objects of a PostgreSQL node, without connecting
+    /// Print the SQL that creates the objects of a PostgreSQL or MySQL node, without connecting
     ///
-    /// The schema and the table are those of the first PostgreSQL URL.
+    /// The schema and the table are those of the first URL of such a node.
     #[command(after_long_help = "\
 Examples:
   $ redlock sql --node postgres://app@db/shop
+  $ redlock sql --node mysql://app@db/shop
 
 Exit codes: 0 done, 2 usage.")]
     Sql,
@@ -332,9 +340,9 @@ pub(crate) struct Reset {
 /// Check each node, and report problems and risks
 ///
 /// Reads the settings of each node and the clock of each Redis server, and acquires and releases a
-/// lock with a random name. With a problem, a node cannot vote, or its votes are worthless. With a
-/// risk, two clients may hold the same lock, or locks are slower than necessary. A note is for your
-/// information.
+/// lock with a random name. On MySQL, it only reads. With a problem, a node cannot vote, or its votes
+/// are worthless. With a risk, two clients may hold the same lock, or locks are slower than
+/// necessary. A note is for your information.
 #[derive(Args, Debug)]
 #[command(after_long_help = "\
 Examples:

@@ -1,18 +1,20 @@
 //! `doctor`: checks the nodes, and explains problems.
 
 mod checks;
+mod database;
 mod node_info;
-mod postgres;
 
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use redlocks::records::RecordNode;
 use serde_json::Value;
 
 use self::{checks::run_checks, node_info::NodeInfo};
 use crate::{
     args::{Common, Doctor},
     finding::{Finding, Severity},
+    mysql,
     nodes::{
         NodeConfig, builder, configs, postgres_node, redis_node, timeout, with_safety_settings,
         with_strict,
@@ -104,8 +106,14 @@ async fn read_node(
         NodeConfig::Postgres(config) => {
             let plain = postgres_node((*config).clone(), timeout)?;
             let configured = postgres_node(with_strict(common, *config), timeout)?;
-            let info = postgres::read(&plain, prefix, timeout).await;
-            info.check_settings(postgres::connect(&configured)).await
+            let info = database::read_postgres(&plain, prefix, timeout).await;
+            info.check_settings(database::connect(&configured)).await
+        }
+        NodeConfig::MySql(store) => {
+            let plain = RecordNode::new(store.clone());
+            let configured = mysql::node(common, store);
+            let info = database::read_mysql(&plain).await;
+            info.check_settings(database::connect(&configured)).await
         }
     })
 }

@@ -89,6 +89,8 @@ pub(crate) enum Kind {
     Appendfsync,
     Restarted,
     DelayedWrites,
+    StorageEngine,
+    SeveralPrimaries,
     Memory,
     Slow,
     Clock,
@@ -111,6 +113,11 @@ impl Kind {
             self,
             Self::NoPersistence | Self::Appendfsync | Self::Restarted
         )
+    }
+
+    /// The risk that a node [reports](redlocks::node::NodeInfo::risks) under this name.
+    pub(crate) fn of_node_risk(name: &str) -> Option<Self> {
+        Self::parse_risk(&name.replace('_', "-")).ok()
     }
 
     /// Parses the name of a risk, for `--accept`.
@@ -141,6 +148,8 @@ impl Kind {
             | Self::Appendfsync
             | Self::Restarted
             | Self::DelayedWrites
+            | Self::StorageEngine
+            | Self::SeveralPrimaries
             | Self::Memory
             | Self::Slow
             | Self::Clock
@@ -168,6 +177,17 @@ fn name_of(variant: impl ValueEnum) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_risk_of_a_database_has_a_kind() {
+        for (name, kind) in [
+            ("delayed_writes", Kind::DelayedWrites),
+            ("several_primaries", Kind::SeveralPrimaries),
+            ("storage_engine", Kind::StorageEngine),
+        ] {
+            assert_eq!(Kind::of_node_risk(name), Some(kind));
+        }
+    }
 
     #[test]
     fn only_risks_can_be_accepted() {

@@ -13,16 +13,19 @@ use crate::{
 };
 
 pub(crate) fn sql(common: &Common) -> Result<Outcome, Outcome> {
-    let config = configs(common)?
-        .into_iter()
-        .find_map(|config| match config {
-            NodeConfig::Postgres(config) => Some(*config),
-            NodeConfig::Redis(_) => None,
-        });
-    let config = config
-        .ok_or_else(|| Outcome::usage("only PostgreSQL needs SQL: add --node postgres://…"))?;
-    let node = PostgresNode::new(config).map_err(Outcome::usage)?;
-    Ok(generated(node.setup_sql().as_bytes()))
+    for config in configs(common)? {
+        let sql = match config {
+            NodeConfig::Postgres(config) => PostgresNode::new(*config)
+                .map_err(Outcome::usage)?
+                .setup_sql(),
+            NodeConfig::MySql(store) => store.setup_sql(),
+            NodeConfig::Redis(_) => continue,
+        };
+        return Ok(generated(sql.as_bytes()));
+    }
+    Err(Outcome::usage(
+        "only PostgreSQL and MySQL need SQL: add --node postgres://… or mysql://…",
+    ))
 }
 
 pub(crate) fn completions(args: &Completions) -> Outcome {

@@ -7,6 +7,7 @@ mod duration;
 mod finding;
 mod generate;
 mod lock_commands;
+mod mysql;
 mod nodes;
 mod outcome;
 mod overview;

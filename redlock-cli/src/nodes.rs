@@ -1,10 +1,11 @@
 //! The nodes given on the command line or in the environment.
 
-use std::{env, fs, path::Path, time::Duration};
+use std::{env, fmt::Display, fs, path::Path, time::Duration};
 
 use redlocks::{
     IntoUrls, Redlock, RedlockBuilder,
     adapter::NodeUrl,
+    mysql::MySqlStore,
     node::Ttl,
     postgres::{PostgresConfig, PostgresNode},
     redis_rs::{
@@ -14,12 +15,13 @@ use redlocks::{
     settings::RestartPolicy,
 };
 
-use crate::{args::Common, outcome::Outcome};
+use crate::{args::Common, mysql, outcome::Outcome};
 
 /// The URL of a node, with the certificates for TLS.
 pub(crate) enum NodeConfig {
     Redis(Box<RedisConfig>),
     Postgres(Box<PostgresConfig>),
+    MySql(MySqlStore),
 }
 
 /// Reads the URL of each node. Its scheme selects the kind of server.
@@ -27,10 +29,16 @@ pub(crate) fn configs(common: &Common) -> Result<Vec<NodeConfig>, Outcome> {
     let certificates = certificates(common)?;
     let mut configs = Vec::new();
     for (index, url) in urls(common)?.iter().enumerate() {
-        let config = if url.starts_with("postgres://") || url.starts_with("postgresql://") {
-            postgres_config(url, index, certificates.clone())?
-        } else {
-            redis_config(url, index, certificates.clone())?
+        let config = match url.split_once("://") {
+            Some(("postgres" | "postgresql", _)) => {
+                postgres_config(url, index, certificates.clone())?
+            }
+            Some(("mysql" | "mariadb", _)) => {
+                let store =
+                    mysql::store(common, url).map_err(|error| invalid_node(index, error))?;
+                NodeConfig::MySql(store)
+            }
+            _ => redis_config(url, index, certificates.clone())?,
         };
         configs.push(config);
     }
@@ -96,6 +104,7 @@ pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, 
                 let config = with_strict(common, *config).without_notifications();
                 builder.node(postgres_node(config, timeout)?)
             }
+            NodeConfig::MySql(store) => builder.node(mysql::node(common, store)),
         };
     }
     Ok(builder.key_prefix(common.key_prefix.as_deref().unwrap_or_default()))
@@ -163,8 +172,7 @@ fn postgres_config(
     index: usize,
     certificates: Option<TlsCertificates>,
 ) -> Result<NodeConfig, Outcome> {
-    let mut config = PostgresConfig::new(url)
-        .map_err(|error| Outcome::usage(format!("node {}: {error}", index + 1)))?;
+    let mut config = PostgresConfig::new(url).map_err(|error| invalid_node(index, error))?;
     if let Some(certificates) = certificates {
         if let Some(roots) = certificates.root_cert {
             config = config.root_certificates(roots);
@@ -174,6 +182,10 @@ fn postgres_config(
         }
     }
     Ok(NodeConfig::Postgres(Box::new(config)))
+}
+
+fn invalid_node(index: usize, error: impl Display) -> Outcome {
+    Outcome::usage(format!("node {}: {error}", index + 1))
 }
 
 fn certificates(common: &Common) -> Result<Option<TlsCertificates>, Outcome> {

@@ -30,7 +30,7 @@ pub(super) fn run_checks(nodes: &[NodeInfo], ttl: Duration, timeout: Duration) -
             let mut report = |kind, text| report(kind, format!("{}: {text}", master.label));
             check_server(master, ttl, timeout, median, &mut report);
         }
-        for (kind, text) in &node.lock_test {
+        for (kind, text) in node.risks.iter().chain(&node.lock_test) {
             report(*kind, text.clone());
         }
     }
@@ -123,11 +123,6 @@ fn check_memory(node: &NodeInfo, report: Report<'_>) {
 }
 
 fn check_persistence(node: &NodeInfo, ttl: Duration, report: Report<'_>) {
-    if node.delays_writes {
-        let text = "it confirms locks before they are on disk: after a crash it has lost the \
-                    newest locks, and grants them again; turn on synchronous_commit and fsync";
-        report(Kind::DelayedWrites, text.to_owned());
-    }
     // Settings that could not be read are reported separately, as `Kind::InfoDenied`.
     let (kind, risk) = match PersistenceRisk::of(|name| node.field(name)) {
         _ if node.field("aof_enabled").is_none() => return,

@@ -29,11 +29,11 @@ pub(super) struct NodeInfo {
     pub(super) label: String,
     /// Why the node cannot be used. If this is set, the other fields may be empty.
     pub(super) unreachable: Option<String>,
-    /// The fields of its `INFO` output, and its settings for fsync. A PostgreSQL server has
-    /// only a `run_id`.
+    /// The fields of its `INFO` output, and its settings for fsync. A database has only a
+    /// `run_id`.
     pub(super) info: HashMap<String, String>,
-    /// Whether a PostgreSQL server confirms locks before they are on the disk.
-    pub(super) delays_writes: bool,
+    /// The risks that the node of a database reports about its settings.
+    pub(super) risks: Vec<(Kind, String)>,
     /// The median response time.
     pub(super) latency: Option<Duration>,
     pub(super) clock: Option<ClockOffset>,

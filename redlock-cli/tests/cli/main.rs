@@ -23,6 +23,7 @@ mod key_prefix;
 mod lock_commands;
 #[cfg(unix)]
 mod lost_lock;
+mod mysql;
 #[cfg(unix)]
 mod outages;
 mod postgres;

@@ -16,14 +16,18 @@ pub(crate) fn run(urls: &str, args: &[&str], code: i32) -> CommandOutput {
 }
 
 #[track_caller]
-fn assert_contains(text: &str, part: &str) {
+pub(crate) fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in {text:?}");
 }
 
 #[test]
 fn locks_are_acquired_shown_released_and_reset() {
     let server = Postgres::start().unwrap();
-    let url = &server.url();
+    use_each_lock_command(&server.url());
+}
+
+/// Acquires, extends, shows, releases and resets a lock on one node.
+pub(crate) fn use_each_lock_command(url: &str) {
     let token = run(url, &["lock", "a", "10m", "--owner", "ci"], 0).stdout;
     let token = token.trim_end();
     run(url, &["lock", "a", "10m"], 1);

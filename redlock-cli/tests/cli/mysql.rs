@@ -1,0 +1,175 @@
+//! MySQL nodes, alone and together with Redis.
+
+use std::fs;
+
+use redlocks_tests::{
+    mysql::{MySql, MySqlOptions},
+    server::Servers,
+};
+
+use crate::postgres::{assert_contains, run, use_each_lock_command};
+
+#[test]
+fn locks_are_acquired_shown_released_and_reset() {
+    let server = MySql::start().unwrap();
+    use_each_lock_command(&server.url().replace("mysql://", "mariadb://"));
+}
+
+#[test]
+#[cfg(unix)]
+fn commands_run_once_per_interval_and_with_growing_fencing_tokens() {
+    let server = MySql::start().unwrap();
+    let url = &server.url();
+    let scheduled = ["run", "report", "--once-per", "1d", "--", "echo", "done"];
+    assert_eq!(run(url, &scheduled, 0).stdout, "done\n");
+    assert_eq!(run(url, &scheduled, 0).stdout, "");
+
+    let fenced = [
+        "run",
+        "a",
+        "--fencing",
+        "--",
+        "printenv",
+        "REDLOCK_FENCING_TOKEN",
+    ];
+    let fence = || -> u64 { run(url, &fenced, 0).stdout.trim_end().parse().unwrap() };
+    assert!(fence() < fence());
+}
+
+#[test]
+fn mysql_and_redis_form_a_majority() {
+    let mysql = MySql::start().unwrap();
+    let redis = Servers::start(2).unwrap();
+    let urls = &format!("{} {}", mysql.url(), redis.urls().join(" "));
+    assert_contains(&run(urls, &["doctor"], 0).stdout, "3 can be used");
+
+    redis[0].stop();
+    run(urls, &["lock", "a", "10m"], 0);
+    run(&mysql.url(), &["status", "a"], 0);
+}
+
+#[test]
+fn reading_commands_write_nothing_and_sql_prints_the_table() {
+    let server = MySql::start().unwrap();
+    let url = &format!("{}?table=jobs", server.url());
+    let read = || {
+        run(url, &["status", "a"], 1);
+        run(url, &["list"], 0);
+        assert_contains(&run(url, &["doctor"], 0).stdout, "note [no-table]");
+    };
+    read();
+    assert_eq!(server.sql("SHOW TABLES").unwrap(), "");
+
+    let offline = "redis://a mysql://app@127.0.0.1:1/shop?table=jobs";
+    server.sql(&run(offline, &["sql"], 0).stdout).unwrap();
+    read();
+    assert_eq!(server.sql("SELECT COUNT(*) FROM jobs").unwrap(), "0");
+}
+
+#[test]
+fn doctor_shows_all_risks_and_the_strict_setting_rejects_them() {
+    let options = MySqlOptions::new().set("innodb_flush_log_at_trx_commit", "1");
+    let server = options.start().unwrap();
+    let url = &server.url();
+    run(url, &["lock", "a", "10m", "--strict"], 0);
+    run(url, &["doctor", "--strict", "--accept=single-node"], 0);
+
+    let weaken = "ALTER TABLE redlocks ENGINE = MyISAM;
+        SET GLOBAL innodb_flush_log_at_trx_commit = 2";
+    server.sql(weaken).unwrap();
+    let report = run(url, &["doctor"], 0).stdout;
+    assert_contains(&report, "risk [storage-engine]: it can lose held locks");
+    assert_contains(&report, "risk [delayed-writes]");
+    let strict = run(url, &["doctor", "--strict"], 1);
+    assert_contains(&strict.stdout, "problem [rejected]");
+    let rejected = run(url, &["lock", "b", "10m", "--strict"], 3);
+    assert_contains(&rejected.stderr, "convert the table to InnoDB");
+    run(url, &["lock", "b", "10m"], 0);
+}
+
+#[test]
+fn doctor_reports_a_duplicate_a_read_only_server_and_an_outage() {
+    let mut server = MySql::start().unwrap();
+    let url = &server.url();
+    run(url, &["lock", "a", "10m"], 0);
+    let proxy = server.proxy().unwrap();
+    let twice = run(&format!("{url} {}", proxy.url()), &["doctor"], 1);
+    assert_contains(&twice.stdout, "problem [same-server]");
+
+    server.sql("SET GLOBAL read_only = 1").unwrap();
+    assert_contains(&run(url, &["doctor"], 1).stdout, "is read-only");
+
+    server.kill();
+    assert_contains(&run(url, &["doctor"], 1).stdout, "problem [unreachable]");
+}
+
+#[test]
+fn tls_works_with_a_private_authority_and_a_client_certificate() {
+    // This path is relative to the folder of the data.
+    let options = MySqlOptions::new().tls().set("ssl_ca", "../cert.pem");
+    let server = options.start().unwrap();
+    let original = server.certificate().unwrap();
+    // The command passes this path in a URL.
+    let certificate = original.with_file_name("a b&c+%41#.pem");
+    fs::copy(original, &certificate).unwrap();
+    let key = original.with_file_name("key.pem");
+    let authority = ["list", "--cacert", certificate.to_str().unwrap()];
+    let client = ["--cert", authority[2], "--key", key.to_str().unwrap()];
+
+    let url = &format!("{}?ssl-mode=verify_identity", server.url());
+    assert_contains(&run(url, &["list"], 3).stderr, "certificate");
+    run(url, &authority, 0);
+    for unverified in ["", "?ssl-mode=required"] {
+        let output = run(&(server.url() + unverified), &authority, 2);
+        assert_contains(&output.stderr, "ssl-mode=verify_identity");
+    }
+
+    let user = "CREATE USER app IDENTIFIED BY 'secret' REQUIRE X509; GRANT ALL ON shop.* TO app";
+    server.sql(user).unwrap();
+    let url = &(server.url_of("app", "secret") + "?ssl-mode=verify_identity");
+    run(url, &authority, 3);
+    run(url, &[&authority[..], &client].concat(), 0);
+}
+
+#[test]
+fn no_output_contains_the_password() {
+    let server = MySql::start().unwrap();
+    let user = "CREATE USER app IDENTIFIED BY 'hunter2'; GRANT ALL ON shop.* TO app";
+    server.sql(user).unwrap();
+    let valid = &server.url_of("app", "hunter2");
+    let wrong = &server.url_of("app", "hunter22");
+    // The exit codes are those of `lock`, `status`, `doctor` and `sql`.
+    for (url, codes, reason) in [
+        (valid.as_str(), [0, 0, 0, 0], ""),
+        (wrong, [3, 3, 1, 0], "Access denied"),
+        (
+            "mysql://app:hunter2@127.0.0.1:1/shop",
+            [3, 3, 1, 0],
+            "refused",
+        ),
+        (
+            "redis://a mysql://app:hunter2@db:port/shop",
+            [2; 4],
+            "node 2: the MySQL URL is invalid",
+        ),
+        ("mysql://app:1/hunter2@db/shop", [2; 4], "is invalid"),
+        (
+            "mysql://db/shop?password=hunter2",
+            [2; 4],
+            "unknown parameter",
+        ),
+    ] {
+        let commands = [
+            &["lock", "a", "10m"][..],
+            &["status", "a"],
+            &["doctor"],
+            &["sql"],
+        ];
+        let mut output = String::new();
+        for (command, code) in commands.into_iter().zip(codes) {
+            output += &format!("{:?}", run(url, &[command, &["--json"]].concat(), code));
+        }
+        assert_contains(&output, reason);
+        assert!(!output.contains("hunter2"), "{output}");
+    }
+}
