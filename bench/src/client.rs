@@ -13,7 +13,10 @@ use async_trait::async_trait;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use self::raw::RawLoop;
+use self::{
+    lease_row::{MySqlSession, PostgresSession},
+    raw::RawLoop,
+};
 use crate::Failure;
 
 /// A client that locks resources.
@@ -67,6 +70,12 @@ pub(crate) enum ClientKind {
     /// Two plain statements on a row of PostgreSQL. Only `postgres` starts a server for it.
     #[value(hide = true)]
     LeaseRow,
+    /// `redlocks` on MySQL. Only `mysql` starts a server for it.
+    #[value(hide = true)]
+    RedlocksMysql,
+    /// Two plain statements on a row of MySQL. Only `mysql` starts a server for it.
+    #[value(hide = true)]
+    MysqlLeaseRow,
     #[cfg(feature = "peers")]
     Rslock,
     /// `rslock` without Nagle's algorithm.
@@ -90,7 +99,11 @@ impl ClientKind {
         Self::value_variants().iter().copied().filter(|kind| {
             !matches!(
                 kind,
-                Self::RedlocksPostgres | Self::AdvisoryLock | Self::LeaseRow
+                Self::RedlocksPostgres
+                    | Self::AdvisoryLock
+                    | Self::LeaseRow
+                    | Self::RedlocksMysql
+                    | Self::MysqlLeaseRow
             )
         })
     }
@@ -107,7 +120,8 @@ impl ClientKind {
             Self::RedlocksMemory => "redlocks, nodes in memory",
             Self::RedlocksPostgres => "**redlocks, PostgreSQL**",
             Self::AdvisoryLock => "PostgreSQL advisory lock",
-            Self::LeaseRow => "a plain lease row, 64 connections",
+            Self::RedlocksMysql => "**redlocks, MySQL**",
+            Self::LeaseRow | Self::MysqlLeaseRow => "a plain lease row, 64 connections",
             #[cfg(feature = "peers")]
             Self::Rslock => "rslock",
             #[cfg(feature = "peers")]
@@ -141,9 +155,10 @@ impl ClientKind {
             Self::RedlocksFred => redlocks::over_fred(urls)?,
             Self::RedlocksDeadpool => redlocks::over_deadpool(urls)?,
             Self::RedlocksMemory => redlocks::over_memory(urls.len())?,
-            Self::RedlocksPostgres => redlocks::over_postgres(urls)?,
+            Self::RedlocksPostgres | Self::RedlocksMysql => redlocks::over_database(urls)?,
             Self::AdvisoryLock => postgres::connect(urls).await?,
-            Self::LeaseRow => lease_row::connect(urls).await?,
+            Self::LeaseRow => lease_row::connect::<PostgresSession>(urls).await?,
+            Self::MysqlLeaseRow => lease_row::connect::<MySqlSession>(urls).await?,
             #[cfg(feature = "peers")]
             Self::Rslock => peers::rslock(urls),
             #[cfg(feature = "peers")]

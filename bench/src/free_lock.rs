@@ -1,4 +1,4 @@
-//! A table of `hot-lock` and `postgres`: clients acquire and release locks that are free.
+//! A table of `hot-lock`, `postgres` and `mysql`: clients acquire and release locks that are free.
 
 use std::time::Duration;
 

@@ -10,6 +10,7 @@ mod free_lock;
 mod hot_lock;
 mod load;
 mod machine;
+mod mysql;
 #[cfg(target_os = "linux")]
 mod network;
 mod pairs;
@@ -74,6 +75,8 @@ enum Benchmark {
     HotLock,
     /// Free locks on PostgreSQL with a fast and a slow disk, compared with a plain lease row.
     Postgres,
+    /// Free locks on MySQL or MariaDB, compared with a plain lease row.
+    Mysql,
     /// More tasks than permits: the rate of a semaphore, and its waits.
     Semaphore,
     /// A process that locks. Other benchmarks start it.
@@ -115,6 +118,7 @@ fn run(
         Benchmark::Faults => faults::measure(&settings),
         Benchmark::HotLock => hot_lock::measure(&settings),
         Benchmark::Postgres => postgres::measure(&settings),
+        Benchmark::Mysql => mysql::measure(&settings),
         Benchmark::Semaphore => semaphore::measure(&settings),
         Benchmark::Worker { kind, urls } => return worker::serve(kind, &urls, settings.threads),
         Benchmark::Spin => return awake::spin(),

@@ -1,83 +1,139 @@
-//! A lease in a row of PostgreSQL, with two plain statements and a connection for each task.
+//! A lease in a row of PostgreSQL or MySQL, with two plain statements and a connection for each task.
 
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
+use sqlx::{Connection, Executor, MySqlConnection};
 use tokio_postgres::{Client, NoTls, Statement};
 
 use super::{HeldLock, LockClient};
 use crate::Failure;
 
-pub(super) async fn connect(urls: &[String]) -> Result<Box<dyn LockClient>, Failure> {
+pub(super) async fn connect<S: Session>(urls: &[String]) -> Result<Box<dyn LockClient>, Failure> {
     let [url] = urls else {
         return Err("a lease row needs exactly one server".into());
     };
     let mut sessions = Vec::new();
     for _ in 0..CONNECTIONS {
-        let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
-        tokio::spawn(connection);
-        client.batch_execute(CREATE).await?;
-        sessions.push(Session {
-            acquire: client.prepare(ACQUIRE).await?,
-            release: client.prepare(RELEASE).await?,
-            client,
-        });
+        sessions.push(S::open(url).await?);
     }
     Ok(Box::new(Pool(Arc::new(Mutex::new(sessions)))))
 }
 
-#[derive(Clone)]
-struct Pool(Arc<Mutex<Vec<Session>>>);
+/// A connection to a database. `acquire` and `release` return how many rows they have changed.
+#[async_trait]
+pub(super) trait Session: Send + Sized + 'static {
+    /// Connects, and creates the table if it is missing.
+    async fn open(url: &str) -> Result<Self, Failure>;
+    async fn acquire(&mut self, resource: &str) -> Result<u64, Failure>;
+    async fn release(&mut self, resource: &str) -> Result<u64, Failure>;
+}
 
-struct Session {
+pub(super) struct PostgresSession {
     client: Client,
     acquire: Statement,
     release: Statement,
 }
 
 #[async_trait]
-impl LockClient for Pool {
+impl Session for PostgresSession {
+    async fn open(url: &str) -> Result<Self, Failure> {
+        let create = "CREATE TABLE IF NOT EXISTS leases (name text PRIMARY KEY, until timestamptz)";
+        let acquire = "INSERT INTO leases VALUES ($1, now() + '10 s') ON CONFLICT (name) \
+            DO UPDATE SET until = excluded.until WHERE leases.until < now()";
+        let release = "UPDATE leases SET until = '-infinity' WHERE name = $1";
+        let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
+        tokio::spawn(connection);
+        client.batch_execute(create).await?;
+        Ok(Self {
+            acquire: client.prepare(acquire).await?,
+            release: client.prepare(release).await?,
+            client,
+        })
+    }
+
+    async fn acquire(&mut self, resource: &str) -> Result<u64, Failure> {
+        Ok(self.client.execute(&self.acquire, &[&resource]).await?)
+    }
+
+    async fn release(&mut self, resource: &str) -> Result<u64, Failure> {
+        Ok(self.client.execute(&self.release, &[&resource]).await?)
+    }
+}
+
+pub(super) struct MySqlSession(MySqlConnection);
+
+#[async_trait]
+impl Session for MySqlSession {
+    async fn open(url: &str) -> Result<Self, Failure> {
+        let create = "CREATE TABLE IF NOT EXISTS leases \
+            (name VARBINARY(64) PRIMARY KEY, expires DATETIME(6) NOT NULL)";
+        let mut connection = MySqlConnection::connect(url).await?;
+        connection.execute(create).await?;
+        Ok(Self(connection))
+    }
+
+    /// Only the first acquire of a resource needs the second statement. With `ON DUPLICATE KEY
+    /// UPDATE`, the driver would report one row both for a new lease and for a held one.
+    async fn acquire(&mut self, resource: &str) -> Result<u64, Failure> {
+        let update = "UPDATE leases SET expires = UTC_TIMESTAMP(6) + INTERVAL 10 SECOND \
+            WHERE name = ? AND expires < UTC_TIMESTAMP(6)";
+        let insert = "INSERT INTO leases VALUES (?, UTC_TIMESTAMP(6) + INTERVAL 10 SECOND)";
+        match self.execute(update, resource).await? {
+            0 => self.execute(insert, resource).await,
+            rows => Ok(rows),
+        }
+    }
+
+    async fn release(&mut self, resource: &str) -> Result<u64, Failure> {
+        let update = "UPDATE leases SET expires = '2000-01-01' WHERE name = ?";
+        self.execute(update, resource).await
+    }
+}
+
+impl MySqlSession {
+    async fn execute(&mut self, statement: &str, resource: &str) -> Result<u64, Failure> {
+        let query = sqlx::query(statement).bind(resource);
+        Ok(query.execute(&mut self.0).await?.rows_affected())
+    }
+}
+
+struct Pool<S>(Arc<Mutex<Vec<S>>>);
+
+#[async_trait]
+impl<S: Session> LockClient for Pool<S> {
     async fn acquire(&self, resource: &str) -> Result<Box<dyn HeldLock>, Failure> {
         let session = self.0.lock().expect("no task panics").pop();
-        let session = session.ok_or("there are more tasks than connections")?;
-        if session
-            .client
-            .execute(&session.acquire, &[&resource])
-            .await?
-            == 0
-        {
+        let mut session = session.ok_or("there are more tasks than connections")?;
+        if session.acquire(resource).await? == 0 {
             return Err("this client only takes free locks".into());
         }
         Ok(Box::new(Lease {
-            pool: self.clone(),
+            pool: Self(Arc::clone(&self.0)),
             session,
             resource: resource.to_owned(),
         }))
     }
 }
 
-struct Lease {
-    pool: Pool,
-    session: Session,
+struct Lease<S> {
+    pool: Pool<S>,
+    session: S,
     resource: String,
 }
 
 #[async_trait]
-impl HeldLock for Lease {
+impl<S: Session> HeldLock for Lease<S> {
     async fn release(self: Box<Self>) -> bool {
         let Self {
             pool,
-            session,
+            mut session,
             resource,
         } = *self;
-        let rows = session.client.execute(&session.release, &[&resource]).await;
+        let rows = session.release(&resource).await;
         pool.0.lock().expect("no task panics").push(session);
         rows.is_ok_and(|rows| rows == 1)
     }
 }
 
 const CONNECTIONS: usize = 64;
-const CREATE: &str = "CREATE TABLE IF NOT EXISTS leases (name text PRIMARY KEY, until timestamptz)";
-const ACQUIRE: &str = "INSERT INTO leases VALUES ($1, now() + '10 s') ON CONFLICT (name) \
-    DO UPDATE SET until = excluded.until WHERE leases.until < now()";
-const RELEASE: &str = "UPDATE leases SET until = '-infinity' WHERE name = $1";

@@ -40,7 +40,7 @@ pub(super) fn over_deadpool(urls: &[String]) -> Client {
     Ok(Box::new(builder.build()?))
 }
 
-pub(super) fn over_postgres(urls: &[String]) -> Client {
+pub(super) fn over_database(urls: &[String]) -> Client {
     Ok(Box::new(redlocks::open(urls)?))
 }
 
