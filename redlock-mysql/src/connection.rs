@@ -1,6 +1,9 @@
-//! One connection. Each request is one statement, which commits itself.
+//! One connection. Each statement commits itself.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    io::ErrorKind,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use redlock_core::{FailureKind, NodeError, NodeInfo, async_trait};
 use redlock_records::{Record, RecordConnection, RecordKey, Snapshot, StoreTime};
@@ -38,7 +41,12 @@ impl Connection {
         let server = match database.options.connect().await {
             Ok(server) => server,
             Err(sqlx::Error::Io(cause)) => {
-                return Err(database.error(FailureKind::Unreachable, cause));
+                let kind = match cause.kind() {
+                    // This is how rustls reports a certificate that it does not trust.
+                    ErrorKind::InvalidData => FailureKind::Misconfigured,
+                    _ => FailureKind::Unreachable,
+                };
+                return Err(database.error(kind, cause));
             }
             Err(cause) => return Err(database.failed(&cause)),
         };
@@ -64,7 +72,13 @@ impl Connection {
                 return Err(database.error(FailureKind::Misconfigured, cause));
             }
             // This checks the privileges. With only some of them, a lock could never be released.
-            for statement in [table.insert(), table.update(), table.sweep()] {
+            // The last statement also rejects a server before MySQL 8.0 or MariaDB 10.6.
+            for statement in [
+                table.insert(),
+                table.update(),
+                table.delete_old(&[]),
+                table.find_old(1),
+            ] {
                 server.prepare(&statement).await.map_err(failed)?;
             }
         }
@@ -144,12 +158,19 @@ impl RecordConnection for Connection {
     }
 
     async fn sweep(&mut self, limit: u32) -> Result<u64, NodeError> {
-        let statement = self.database.table.sweep();
-        let query = sqlx::query(&statement).bind(limit);
-        match query.execute(&mut self.server).await {
+        let Self { database, server } = self;
+        let delete = async {
+            let old: Vec<(Vec<u8>,)> = fetch(server, &database.table.find_old(limit)).await?;
+            let keys: Vec<_> = old
+                .iter()
+                .filter_map(|(key,)| RecordKey::parse(key))
+                .collect();
+            server.execute(&*database.table.delete_old(&keys)).await
+        };
+        match delete.await {
             Ok(result) => Ok(result.rows_affected()),
             Err(cause) if is_conflict(&cause) || is_table_missing(&cause) => Ok(0),
-            Err(cause) => Err(self.database.failed(&cause)),
+            Err(cause) => Err(database.failed(&cause)),
         }
     }
 

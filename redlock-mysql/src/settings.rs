@@ -10,9 +10,11 @@ use redlock_core::NodeInfo;
 /// * A statement that waits for a lock must end before the node gives up on its connection.
 ///   Otherwise, such connections would pile up on the server.
 /// * A limit on the number of rows would hide records.
+/// * Some SQL modes change what a statement means, such as `EMPTY_STRING_IS_NULL`.
 /// * A weaker isolation level could read what is rolled back later.
 pub(crate) const SET_UP_SESSION: &str = "SET autocommit = 1, innodb_lock_wait_timeout = 4,
-        lock_wait_timeout = 4, sql_select_limit = 18446744073709551615;
+        lock_wait_timeout = 4, sql_select_limit = 18446744073709551615,
+        sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION';
     SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ;
     SHOW GLOBAL VARIABLES WHERE variable_name IN ('innodb_flush_log_at_trx_commit', 'log_bin',
         'sync_binlog', 'wsrep_on', 'wsrep_provider', 'group_replication_single_primary_mode')";
@@ -41,4 +43,49 @@ pub(crate) fn risks(engine: Option<&str>, variables: &HashMap<String, String>) -
         info = info.with_risk("several_primaries", text);
     }
     info
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The kinds of risks of a safe server, after these changes.
+    fn kinds(engine: Option<&str>, changes: &str) -> Vec<&'static str> {
+        let all = format!("innodb_flush_log_at_trx_commit=1 log_bin=ON sync_binlog=1 {changes}");
+        let pairs = all.split(' ').filter_map(|pair| pair.split_once('='));
+        let variables = pairs.map(|(name, value)| (name.into(), value.into()));
+        let info = risks(engine, &variables.collect());
+        info.risks().map(|(kind, _)| kind).collect()
+    }
+
+    #[test]
+    fn safe_settings_have_no_risk() {
+        for changes in [
+            "",
+            "innodb_flush_log_at_trx_commit=3",
+            "log_bin=OFF sync_binlog=0",
+            "wsrep_on=OFF wsrep_provider=libgalera_smm.so",
+            "wsrep_on=ON wsrep_provider=none",
+            "group_replication_single_primary_mode=ON",
+        ] {
+            assert_eq!(kinds(Some("InnoDB"), changes), [""; 0], "{changes}");
+        }
+    }
+
+    #[test]
+    fn each_unsafe_setting_has_its_risk() {
+        assert_eq!(kinds(Some("Aria"), ""), ["storage_engine"]);
+        for (changes, kind) in [
+            ("innodb_flush_log_at_trx_commit=0", "delayed_writes"),
+            ("innodb_flush_log_at_trx_commit=2", "delayed_writes"),
+            ("sync_binlog=100", "delayed_writes"),
+            ("wsrep_on=ON wsrep_provider=galera.so", "several_primaries"),
+            (
+                "group_replication_single_primary_mode=OFF",
+                "several_primaries",
+            ),
+        ] {
+            assert_eq!(kinds(None, changes), [kind], "{changes}");
+        }
+    }
 }

@@ -77,3 +77,54 @@ impl RecordStore for MySqlStore {
             .clone()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_label_names_the_server_and_the_table_but_no_login() {
+        for (url, label) in [
+            ("mysql://app:secret@db/shop", "db:3306/shop"),
+            ("mariadb://app:a%2Fsecret%40@db:7/shop", "db:7/shop"),
+            ("mysql://app:a@secret@db/shop?table=t_1", "db:3306/shop.t_1"),
+            ("mysql://app:secret@db/shop?socket=/run/db", "/run/db/shop"),
+        ] {
+            let store = MySqlStore::open(url).unwrap();
+            assert_eq!(store.label(), label);
+            assert_eq!(format!("{store:?}"), format!("MySqlStore({label})"));
+        }
+    }
+
+    #[test]
+    fn an_invalid_url_is_rejected_without_showing_it() {
+        for (url, reason) in [
+            ("secret", "is invalid: use mysql://"),
+            ("postgres://app:secret@db/shop", "is invalid: use mysql://"),
+            ("mysql://app:secret@db", "is invalid: use mysql://"),
+            ("mysql://app:secret/1@db/shop", "%XX"),
+            ("mysql://app:1/secret@db/shop", "%XX"),
+            ("mysql://app:1/a?secret@db/shop", "%XX"),
+            ("mysql://app:1/a#secret@db/shop", "%XX"),
+            ("mysql://app:secret%FF@db/shop", "UTF-8"),
+            ("mysql://db/shop?password=secret", "unknown parameter"),
+            ("mysql://db/shop?ssl=true", "unknown parameter"),
+            ("mysql://db/shop?ssl-mode=secret", "invalid value"),
+            ("mysql://db/shop?ssl-ca=secret", "allows plain text"),
+            ("mysql://db/shop?table=secret`", "name of the table"),
+            ("mysql://db/shop?table=", "name of the table"),
+        ] {
+            let error = MySqlStore::open(url).unwrap_err();
+            let text = format!("{error} {error:?}");
+            assert!(text.contains(reason), "{url}: {text}");
+            assert!(!text.contains("secret"), "{url}: {text}");
+        }
+    }
+
+    #[test]
+    fn a_url_that_demands_tls_needs_a_crypto_provider() {
+        let has_provider = cfg!(any(feature = "tls-ring", feature = "tls-aws-lc"));
+        let store = MySqlStore::open("mysql://db/shop?ssl-mode=required");
+        assert_eq!(store.is_ok(), has_provider);
+    }
+}

@@ -48,14 +48,12 @@ impl Table {
     }
 
     /// Returns at least one row, each with the time, whether the server is writable, and a record or
-    /// NULL. The keys are part of the text, because each number of them would be another prepared
-    /// statement.
+    /// NULL.
     pub(crate) fn read(&self, keys: &[RecordKey]) -> String {
-        let keys: Vec<_> = keys.iter().map(RecordKey::as_str).collect();
-        let keys = keys.join("', '");
+        let keys = list(keys);
         format!(
             "SELECT {NOW}, {IS_WRITABLE}, id, data
-            FROM (SELECT 1) AS one LEFT JOIN `{self}` ON id IN ('{keys}')"
+            FROM (SELECT 1) AS one LEFT JOIN `{self}` ON id IN ({keys})"
         )
     }
 
@@ -77,10 +75,28 @@ impl Table {
         format!("SELECT id FROM `{self}` WHERE id > ? ORDER BY id LIMIT ?")
     }
 
-    /// The order is complete, so that a replica that repeats the statement deletes the same rows.
-    pub(crate) fn sweep(&self) -> String {
-        format!("DELETE FROM `{self}` WHERE keep_until < {NOW} ORDER BY keep_until, id LIMIT ?")
+    /// Finds rows for [`delete_old`](Self::delete_old), except those that a transaction has locked.
+    /// A deletion that waited for one would keep its other rows locked, and so delay their names.
+    pub(crate) fn find_old(&self, limit: u32) -> String {
+        format!(
+            "SELECT id FROM `{self}` WHERE keep_until < {NOW} LIMIT {limit} FOR UPDATE SKIP LOCKED"
+        )
     }
+
+    /// Without the hint, the server would scan a small table, and lock all of its rows.
+    pub(crate) fn delete_old(&self, keys: &[RecordKey]) -> String {
+        let keys = list(keys);
+        format!(
+            "DELETE `{self}` FROM `{self}` FORCE INDEX (PRIMARY)
+            WHERE id IN ({keys}) AND keep_until < {NOW}"
+        )
+    }
+}
+
+/// Keys are part of the text, because each number of them would be another prepared statement.
+fn list(keys: &[RecordKey]) -> String {
+    let keys: Vec<_> = keys.iter().map(RecordKey::as_str).collect();
+    format!("'{}'", keys.join("', '"))
 }
 
 /// The start of the statement, in microseconds since 1970. No time zone affects it.
