@@ -25,6 +25,7 @@ use redlocks::{
 };
 use redlocks_tests::{
     FLUSH_LIMIT,
+    mysql::MySql,
     postgres::Postgres,
     server::{Cluster, Server, Servers},
 };
@@ -35,14 +36,32 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-// Enough to fill the queues of the client libraries, and few enough for an unoptimised build.
-const HELD_LOCKS: usize = 400;
-/// Half of them are followers of an election. Each has a name of its own.
-const WAITERS: usize = 400;
-const READERS: usize = 50;
+/// How much the service does at once.
+#[derive(Clone, Copy)]
+struct Load {
+    held_locks: usize,
+    /// Half of them are followers of an election. Each has a name of its own.
+    waiters: usize,
+    readers: usize,
+    free_locks: usize,
+}
+
+/// Enough to fill the queues of the client libraries, and few enough for an unoptimised build.
+const HEAVY: Load = Load {
+    held_locks: 400,
+    waiters: 400,
+    readers: 50,
+    free_locks: 500,
+};
+/// For a node on records, which has no batches and no notifications.
+const MODERATE: Load = Load {
+    held_locks: 50,
+    waiters: 50,
+    readers: 2,
+    free_locks: 50,
+};
 const PERMITS: usize = 3;
 const JOBS: usize = 3;
-const FREE_LOCKS: usize = 500;
 
 #[test]
 #[ignore = "slow"]
@@ -50,7 +69,7 @@ fn on_a_url() {
     alone(async {
         let servers = Servers::start(1).unwrap();
         let service = redlocks::open(servers.urls()).unwrap();
-        run(service, servers.urls(), stall(&servers), async || {}).await;
+        run(HEAVY, service, servers.urls(), stall(&servers), async || {}).await;
     });
 }
 
@@ -67,7 +86,7 @@ fn on_a_borrowed_connection_manager() {
         let node = RedisNode::new(manager.clone()).unwrap();
         let service = on(node.subscribe_with(client).unwrap());
         let command = async || ping(manager.clone()).await;
-        run(service, servers.urls(), stall(&servers), command).await;
+        run(HEAVY, service, servers.urls(), stall(&servers), command).await;
     });
 }
 
@@ -86,7 +105,7 @@ fn on_deadpool() {
         let node = RedisNode::new(pool.clone()).unwrap();
         let service = on(node.subscribe_with(client).unwrap());
         let command = async || ping(pool.get().await.unwrap()).await;
-        run(service, servers.urls(), stall(&servers), command).await;
+        run(HEAVY, service, servers.urls(), stall(&servers), command).await;
     });
 }
 
@@ -100,7 +119,7 @@ fn on_a_borrowed_fred_client() {
         client.init().await.unwrap();
         let service = on(FredNode::new(client.clone()).unwrap());
         let command = async || client.ping(None).await.unwrap();
-        run(service, servers.urls(), stall(&servers), command).await;
+        run(HEAVY, service, servers.urls(), stall(&servers), command).await;
     });
 }
 
@@ -110,7 +129,7 @@ fn on_three_servers() {
     alone(async {
         let servers = Servers::start(3).unwrap();
         let service = redlocks::open(servers.urls()).unwrap();
-        run(service, servers.urls(), stall(&servers), async || {}).await;
+        run(HEAVY, service, servers.urls(), stall(&servers), async || {}).await;
     });
 }
 
@@ -121,7 +140,7 @@ fn on_a_cluster() {
         let cluster = Cluster::start().unwrap();
         let url = format!("redis-cluster://127.0.0.1:{}", cluster[0].port());
         let service = redlocks::open(&url).unwrap();
-        run(service, vec![url], stall(&cluster), async || {}).await;
+        run(HEAVY, service, vec![url], stall(&cluster), async || {}).await;
     });
 }
 
@@ -132,7 +151,14 @@ fn on_a_postgres_url() {
         let mut server = Postgres::start().unwrap();
         let urls = vec![server.url()];
         let service = redlocks::open(server.url()).unwrap();
-        run(service, urls, stall_postgres(&mut server), async || {}).await;
+        run(
+            HEAVY,
+            service,
+            urls,
+            stall_postgres(&mut server),
+            async || {},
+        )
+        .await;
     });
 }
 
@@ -147,20 +173,37 @@ fn on_a_sqlx_pool() {
         let command = async || {
             sqlx::query("SELECT 1").execute(&pool).await.unwrap();
         };
-        run(service, urls, stall_postgres(&mut server), command).await;
+        run(HEAVY, service, urls, stall_postgres(&mut server), command).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn on_a_mysql_url() {
+    alone(async {
+        let mut server = MySql::start().unwrap();
+        let urls = vec![server.url()];
+        let service = redlocks::open(server.url()).unwrap();
+        let stall = async {
+            server.stop();
+            sleep(SECOND).await;
+            server.cont();
+        };
+        run(MODERATE, service, urls, stall, async || {}).await;
     });
 }
 
 /// Takes the service through all events, while the application sends `command` ten times a second
 /// over the connection that it has given to the service.
 async fn run(
+    load: Load,
     service: Redlock,
     urls: Vec<String>,
     stall: impl Future<Output = ()>,
     command: impl AsyncFn(),
 ) {
     let other = redlocks::builder(urls).unwrap().ttl(HOUR).build().unwrap();
-    let awaited = hold_awaited_locks(&other).await;
+    let awaited = hold_awaited_locks(&other, load).await;
     // The runtime is blocked only between two commands, so no event explains a timeout.
     let between_commands = tokio::sync::Mutex::new(());
     let application = repeat(async || {
@@ -171,19 +214,19 @@ async fn run(
     let short_locks = repeat(async || drop(service.lock("short").await.unwrap()));
     let events = async {
         println!("everything starts at once");
-        let mut waiters = start_waiters(&service);
-        let held = hold(&service, "held", HELD_LOCKS).await;
-        check_service(&service, &held).await;
+        let mut waiters = start_waiters(&service, load);
+        let held = hold(&service, "held", load.held_locks).await;
+        check_service(&service, &held, load).await;
 
         println!("the runtime is blocked");
         let paused = between_commands.lock().await;
         thread::sleep(3 * SECOND);
         drop(paused);
-        check_service(&service, &held).await;
+        check_service(&service, &held, load).await;
 
         println!("the servers stall");
         stall.await;
-        check_service(&service, &held).await;
+        check_service(&service, &held, load).await;
 
         println!("all awaited locks are released");
         assert_none(waiters.try_join_next(), "a waiter has ended early");
@@ -207,10 +250,10 @@ async fn run(
 }
 
 /// Acquires everything that [`start_waiters`] waits for.
-async fn hold_awaited_locks(other: &Redlock) -> Vec<Guard> {
-    let mut guards = hold(other, "awaited", WAITERS).await;
+async fn hold_awaited_locks(other: &Redlock, load: Load) -> Vec<Guard> {
+    let mut guards = hold(other, "awaited", load.waiters).await;
     guards.extend(hold(other, "job", JOBS).await);
-    for number in 0..READERS {
+    for number in 0..load.readers {
         let document = other.rw_lock(format!("document{number}"));
         guards.push(document.write().await.unwrap());
     }
@@ -220,13 +263,13 @@ async fn hold_awaited_locks(other: &Redlock) -> Vec<Guard> {
 }
 
 /// Starts tasks that end when they have been served.
-fn start_waiters(service: &Redlock) -> JoinSet<Result<(), Error>> {
+fn start_waiters(service: &Redlock, load: Load) -> JoinSet<Result<(), Error>> {
     let mut tasks = JoinSet::new();
-    for number in 0..WAITERS / 2 {
+    for number in 0..load.waiters / 2 {
         let lock = service.lock(format!("awaited{number}"));
         tasks.spawn(async move { lock.await.map(drop) });
     }
-    for number in WAITERS / 2..WAITERS {
+    for number in load.waiters / 2..load.waiters {
         let election = service.leader(format!("awaited{number}"));
         tasks.spawn(async move {
             let has_led = Notify::new();
@@ -234,7 +277,7 @@ fn start_waiters(service: &Redlock) -> JoinSet<Result<(), Error>> {
             election.run_with_shutdown(has_led.notified(), lead).await
         });
     }
-    for number in 0..READERS {
+    for number in 0..load.readers {
         let document = service.rw_lock(format!("document{number}"));
         tasks.spawn(async move { document.read().await.map(drop) });
     }
@@ -250,13 +293,13 @@ fn start_waiters(service: &Redlock) -> JoinSet<Result<(), Error>> {
 }
 
 /// Checks that the service gets free locks, and keeps its held ones through their next renewal.
-async fn check_service(service: &Redlock, held: &[Guard]) {
+async fn check_service(service: &Redlock, held: &[Guard], load: Load) {
     let free = service.lock("free").try_acquire().await.unwrap();
     release([free.unwrap()]).await;
     let fenced = |number| service.lock(format!("free{number}")).fenced().into_future();
-    let mut guards = stream::iter(0..FREE_LOCKS)
+    let mut guards = stream::iter(0..load.free_locks)
         .map(fenced)
-        .buffer_unordered(FREE_LOCKS);
+        .buffer_unordered(load.free_locks);
     while let Some(guard) = guards.next().await {
         // Meanwhile, the other calls are not polled.
         release([guard.unwrap().into()]).await;

@@ -1,8 +1,9 @@
-//! No failure of a real server reveals a password or a token, with either client library.
+//! No failure of a real server reveals a password or a token, with any client library.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use futures::StreamExt;
+use redlock_core::RuntimeThread;
 use redlock_testkit::NodeExt;
 use redlocks::{
     Lease, Redlock, RedlockBuilder,
@@ -15,10 +16,13 @@ use redlocks::{
             types::{Builder, config::Config},
         },
     },
+    mysql::MySqlStore,
     node::{Resource, Token, Ttl},
+    records::RecordNode,
     redis_rs::{RedisConfig, RedisConnection, RedisNode, deadpool_redis, redis},
 };
 use redlocks_tests::{
+    mysql::{MySql, MySqlOptions},
     secrets::Transcript,
     server::{Answer, Cluster, FakeServer, Options, Sentinel, Server},
 };
@@ -329,6 +333,63 @@ async fn clients_and_pools_of_fred_show_no_secret() {
     }
 }
 
+#[tokio::test]
+async fn mysql_and_its_driver_show_no_secret() {
+    let options = MySqlOptions::new().set("innodb_flush_log_at_trx_commit", "2");
+    let mut server = options.start().unwrap();
+    let user = "CREATE USER app IDENTIFIED BY 'a/secret'; GRANT ALL ON shop.* TO app";
+    server.sql(user).unwrap();
+    let url = server.url_of("app", "a%2Fsecret");
+    let driver = record_log_of_the_librarys_thread().await;
+    let search = Search::start();
+
+    search.use_mysql(&url).await;
+    search.check(&["Acquired {", "Released {", "innodb_flush_log_at_trx_commit"]);
+    search
+        .use_mysql(&server.url_of("app", "wrong-secret"))
+        .await;
+    search.check(&["Access denied"]);
+    search.use_mysql(&format!("{url}?ssl-mode=required")).await;
+    search.check(&["TLS"]);
+    search
+        .transcript
+        .result(&redlocks::open(server.url_of("app", "a/secret")));
+    search.check(&["URL"]);
+    // A record of another version contains a token too.
+    let unknown = "CONCAT('redlocks2 r held,', REPEAT('89abcdef', 5))";
+    for (fault, expected) in [
+        (
+            &*format!("UPDATE redlocks SET data = {unknown}"),
+            "unknown format",
+        ),
+        ("SET GLOBAL read_only = 1", "read-only"),
+    ] {
+        server.sql(fault).unwrap();
+        search.use_mysql(&url).await;
+        search.check(&[expected]);
+    }
+    server.kill();
+    search.use_mysql(&url).await;
+    search.check(&["Unreachable"]);
+
+    // The driver logs no statements. Otherwise, the search would find the name of this table.
+    let server = MySql::start().unwrap();
+    let redlock = redlocks::builder(server.url() + "?table=secret").unwrap();
+    let redlock = redlock.ttl(TTL).node_timeout(PATIENCE).build().unwrap();
+    redlock.lock(RESOURCE).await.unwrap().release().await;
+    driver.check(&["sqlx"]);
+}
+
+/// A node on records runs its driver there. The thread records until the process ends.
+async fn record_log_of_the_librarys_thread() -> Transcript {
+    let transcript = Transcript::default();
+    let on_thread = transcript.clone();
+    let record = async move { mem::forget(on_thread.record_log()) };
+    let task = RuntimeThread::default().handle().unwrap().spawn(record);
+    task.await.unwrap();
+    transcript
+}
+
 /// Sends every kind of request, and records the results, the events and the log.
 struct Search {
     transcript: Transcript,
@@ -369,6 +430,17 @@ impl Search {
         self.use_locks(&redlock).await;
         self.use_lease(&redlock, resource).await;
         self.transcript.debug(&(redlock, node));
+    }
+
+    async fn use_mysql(&self, url: &str) {
+        let store = MySqlStore::open(url).unwrap();
+        let builder = self.builder().node(RecordNode::new(store.clone()));
+        self.transcript.debug(&(store, &builder));
+        let redlock = builder.build().unwrap();
+        self.use_locks(&redlock).await;
+        self.use_lease(&redlock, Resource::new(RESOURCE).unwrap())
+            .await;
+        self.transcript.debug(&redlock);
     }
 
     async fn use_cache<C: Connection>(&self, cache: &ServerCache<C>) {

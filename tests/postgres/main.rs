@@ -15,7 +15,8 @@
 //! | `row_versions` | long snapshots, and updates that race with a request |
 //! | `transactions` | the statement that protects a transaction of the holder |
 //! | `counter` | the same, with processes that are frozen and a server that is killed |
-//! | `recipes` | whole locks, and the tools that are built from them |
+//! | `recipes`, `queue` | whole locks, their order, and the tools that are built from them |
+//! | `program_exit` | a program that ends while it holds a lock |
 //! | `with_redis` | both stores in one quorum, and moving from one to the other |
 //! | `stalls` | a PostgreSQL or Redis server that stalls or restarts, with default settings |
 //! | `blocked_runtime` | a program that computes without `.await`, on both stores |
@@ -36,6 +37,8 @@ mod failover;
 mod harness;
 mod neighbours;
 mod outages;
+mod program_exit;
+mod queue;
 mod recipes;
 mod row_versions;
 mod setup_script;

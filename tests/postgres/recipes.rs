@@ -1,48 +1,32 @@
 //! Whole locks, and the tools that are built from them.
+//!
+//! The tests of MySQL include this file too, with their own module `support`.
 
-use std::{future::pending, process::Command, sync::Mutex};
+use std::{cell::Cell, future::pending, sync::Mutex};
 
 use futures::{StreamExt, TryStreamExt, future::join_all};
+use redlock_testkit::MemoryCache;
 use redlocks::{Error, Redlock, Renewal, recipes::Term};
-use redlocks_tests::postgres::Postgres;
 use tokio::{runtime::Runtime, select, sync::mpsc, time::timeout};
 
-use crate::support::{HOUR, LONG, MS, builder, open, redlock, wait_until};
+use crate::support::{
+    Database, HAS_NOTIFICATIONS, HOUR, LONG, MS, builder, open, redlock, wait_until,
+};
 
 /// A server, and clients with their own connections.
-fn start<const CLIENTS: usize>() -> (Postgres, [Redlock; CLIENTS]) {
-    let server = Postgres::start().unwrap();
+pub(crate) fn start<const CLIENTS: usize>() -> (Database, [Redlock; CLIENTS]) {
+    let server = Database::start().unwrap();
     let clients = [(); CLIENTS].map(|()| redlock(&server.url()));
     (server, clients)
 }
 
-async fn wait_for_waiters(redlock: &Redlock, name: &str, count: usize) {
+pub(crate) async fn wait_for_waiters(redlock: &Redlock, name: &str, count: usize) {
     let have_joined = async || redlock.inspect(name).await.unwrap().waiting() == count;
     wait_until("the waiters are in the queue", have_joined).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiters_get_the_lock_in_the_order_in_which_they_joined() {
-    let (_server, [holder, clients @ ..]) = start::<6>();
-    let guard = holder.lock("r").fenced().await.unwrap();
-    let mut waiters = Vec::new();
-    for client in clients {
-        waiters.push(tokio::spawn(async move {
-            let guard = client.lock("r").fenced().await.unwrap();
-            let fence = guard.fence();
-            guard.release().await;
-            fence
-        }));
-        wait_for_waiters(&holder, "r", waiters.len()).await;
-    }
-    let mut fences = vec![guard.fence()];
-    guard.release().await;
-    for waiter in waiters {
-        fences.push(waiter.await.unwrap());
-    }
-    let is_in_order = fences.is_sorted_by(|earlier, later| earlier < later);
-    assert!(is_in_order, "{fences:?}");
-}
+/// Behind a single holder, a waiter joins the queue only if it can be notified.
+const QUEUED: usize = if HAS_NOTIFICATIONS { 1 } else { 0 };
 
 #[tokio::test]
 async fn a_lock_that_is_not_renewed_passes_to_a_waiter() {
@@ -98,6 +82,36 @@ async fn readers_share_a_lock_and_a_writer_does_not() {
 }
 
 #[tokio::test]
+async fn a_reentrant_lock_is_held_until_its_last_guard_is_released() {
+    let (_server, clients) = start::<2>();
+    let [here, there] = clients.map(|client| client.lock("r").reentrant());
+    let outer = here.acquire().await.unwrap();
+    let inner = here.acquire().await.unwrap();
+    outer.release().await;
+    assert!(there.try_acquire().await.unwrap().is_none());
+    inner.release().await;
+    assert!(there.try_acquire().await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_cached_value_is_computed_by_one_of_three_hosts() {
+    let (_server, hosts) = start::<3>();
+    let cache = MemoryCache::on_tokio();
+    let computed = Cell::new(0);
+    let compute = async || {
+        computed.set(computed.get() + 1);
+        tokio::time::sleep(20 * MS).await;
+        Ok::<_, Error>("value".to_owned())
+    };
+    let get = async |host: &Redlock| {
+        let request = host.get_or_compute(&cache, "k", HOUR);
+        request.run(compute).await.unwrap()
+    };
+    assert_eq!(join_all(hosts.iter().map(get)).await, ["value"; 3]);
+    assert_eq!(computed.get(), 1);
+}
+
+#[tokio::test]
 async fn a_scheduled_job_runs_once_on_three_hosts() {
     let (_server, hosts) = start::<3>();
     for tick in 0..3 {
@@ -138,7 +152,7 @@ async fn another_candidate_follows_a_leader_that_stops() {
     assert_eq!(changes.next().await.unwrap().unwrap().name(), Some("a"));
 
     let takeover = async {
-        wait_for_waiters(&observer, "l", 1).await;
+        wait_for_waiters(&observer, "l", QUEUED).await;
         assert!(started.is_empty());
         drop(first);
         let (name, fence) = started.recv().await.unwrap();
@@ -162,14 +176,14 @@ async fn an_administrator_lists_and_resets_locks() {
     let mut stuck = holder.lock("job:1").owner("host-1").await.unwrap();
     let _other = holder.lock("other").await.unwrap();
     let next = tokio::spawn(waiter.lock("job:1").into_future());
-    wait_for_waiters(&admin, "job:1", 1).await;
+    wait_for_waiters(&admin, "job:1", QUEUED).await;
 
     let listed: Vec<_> = admin.list("job:").unwrap().try_collect().await.unwrap();
     let [lock] = &listed[..] else {
         panic!("{listed:?}");
     };
     assert_eq!(lock.resource().as_str(), "job:1");
-    assert_eq!((lock.owner(), lock.waiting()), (Some("host-1"), 1));
+    assert_eq!((lock.owner(), lock.waiting()), (Some("host-1"), QUEUED));
 
     assert_eq!(admin.reset("job:1").await.unwrap().removed(), 1);
     let _next = next.await.unwrap().unwrap();
@@ -180,7 +194,7 @@ async fn an_administrator_lists_and_resets_locks() {
 
 #[test]
 fn blocking_code_uses_locks() {
-    let server = Postgres::start().unwrap();
+    let server = Database::start().unwrap();
     let client = || redlocks::blocking::Redlock::new(builder().node(open(&server.url()))).unwrap();
     let here = client();
     let there = client();
@@ -198,18 +212,4 @@ fn a_node_reconnects_on_a_new_runtime() {
     let lease = Runtime::new().unwrap().block_on(acquire);
     let release = Runtime::new().unwrap().block_on(redlock.release(&lease));
     assert!(release.is_released(), "{release}");
-}
-
-#[test]
-fn a_lock_is_released_when_main_returns() {
-    let server = Postgres::start().unwrap();
-    server.sql(&open(&server.url()).setup_sql()).unwrap();
-    for how in ["return", "one-thread", "error", "panic", "blocking"] {
-        server.sql("DELETE FROM redlocks.locks").unwrap();
-        let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-        let output = program.arg(how).arg(server.url()).output().unwrap();
-        assert_eq!(output.stdout, b"locked\n", "{output:?}");
-        let expiry = server.sql("SELECT expires_at FROM redlocks.locks").unwrap();
-        assert_eq!(expiry, "-infinity", "{how} left the lock behind");
-    }
 }

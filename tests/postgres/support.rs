@@ -10,6 +10,10 @@ use redlocks::{
 use redlocks_tests::postgres::Postgres;
 use tokio_postgres::{Client, NoTls};
 
+/// The server of the tests that also run on MySQL.
+pub(crate) type Database = Postgres;
+pub(crate) const HAS_NOTIFICATIONS: bool = true;
+
 pub(crate) const MS: Duration = Duration::from_millis(1);
 /// The time limit for a test that hangs.
 pub(crate) const LONG: Duration = Duration::from_secs(60);

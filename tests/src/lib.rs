@@ -10,6 +10,8 @@ pub mod busy_lock;
 pub mod fuzz;
 pub mod history;
 #[cfg(feature = "harness")]
+pub mod mysql;
+#[cfg(feature = "harness")]
 pub mod outages;
 #[cfg(feature = "harness")]
 pub mod postgres;
@@ -61,6 +63,7 @@ mod docs {
         jobs "docs/jobs.md"
         leaders "docs/leaders.md"
         managed "docs/managed.md"
+        mysql "docs/mysql.md"
         observing "docs/observing.md"
         operating "docs/operating.md"
         postgres "docs/postgres.md"

@@ -17,6 +17,8 @@
 //! * no key, no connection and no task is left at the end.
 
 mod harness;
+#[cfg(feature = "full")]
+mod on_mysql;
 mod on_postgres;
 mod on_redis;
 mod scenarios;
@@ -172,6 +174,16 @@ where
     F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
 {
     run_with(on_postgres::prepare(outage, route)?, 1, connect).await
+}
+
+/// As [`run`], for a node for MySQL that may have four connections.
+#[cfg(feature = "full")]
+pub async fn run_on_mysql<C, F>(outage: Outage, connect: C) -> Result<OutageReport, Failed>
+where
+    C: Fn(String) -> F,
+    F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
+{
+    run_with(on_mysql::prepare(outage)?, 4, connect).await
 }
 
 async fn run_with<C, F>(

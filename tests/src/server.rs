@@ -24,10 +24,12 @@ mod fake;
 mod options;
 pub(crate) mod port;
 mod process;
+pub(crate) mod programs;
 mod proxy;
 mod sentinel;
 mod servers;
 pub(crate) mod temp_dir;
+pub(crate) mod template;
 mod wait;
 
 pub use self::{

@@ -172,16 +172,9 @@ async fn late_request(
     harness
         .proxy
         .when_request_has(TOKEN, Direction::Requests, Flow::Hold);
-    let arrived = harness.proxy.traffic().requests;
     let proxy = Arc::clone(&harness.proxy);
     let strand = async {
-        until("a request", || {
-            let now = proxy.traffic().requests;
-            // The node makes one call at a time, so any new bytes that the proxy holds belong to
-            // this request.
-            Ok(now.arrived > arrived.arrived && now.arrived > now.passed + now.lost)
-        })
-        .await?;
+        until("the request", || Ok(!proxy.is_armed())).await?;
         proxy.strand();
         proxy.set(Direction::Requests, Flow::Pass);
         Ok::<_, Failed>(())

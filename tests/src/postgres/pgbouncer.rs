@@ -6,6 +6,7 @@ use super::{ADMIN, Postgres, programs, url};
 use crate::server::{
     Proxy, ServerError,
     port::{self, Port},
+    programs as shared,
     temp_dir::TempDir,
 };
 
@@ -39,8 +40,8 @@ impl PgBouncer {
         let mut pooler = Self { process, port, dir };
         let port = pooler.port.number;
         let folder = pooler.dir.path();
-        let is_ready = || programs::log(folder).contains("process up");
-        programs::wait_until_ready(&mut pooler.process, port, folder, is_ready)?;
+        let is_ready = || shared::log(folder).contains("process up");
+        shared::wait_until_ready(&mut pooler.process, port, folder, is_ready)?;
         Ok(pooler)
     }
 

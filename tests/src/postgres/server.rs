@@ -10,15 +10,12 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{
-    ADMIN,
-    programs::{self, PAUSE, TIMEOUT},
-    template, url,
-};
+use super::{ADMIN, programs, template, url};
 use crate::server::{
     Proxy, ServerError,
     certificate::Certificate,
     port::{self, Port},
+    programs::{self as shared, PAUSE, TIMEOUT},
     temp_dir::TempDir,
 };
 
@@ -136,7 +133,7 @@ impl Postgres {
             .arg(self.folder())
             .status()?;
         if !status.success() {
-            return Err(io::Error::other(programs::log(dir.path())).into());
+            return Err(io::Error::other(shared::log(dir.path())).into());
         }
         let port = port::free().ok_or_else(port::none_free)?;
         let file = dir.path().join(DATA).join("postgresql.conf");
@@ -211,7 +208,7 @@ impl Postgres {
     /// Everything that the server has logged, also before a restart.
     #[must_use]
     pub fn log(&self) -> String {
-        programs::log(self.folder())
+        shared::log(self.folder())
     }
 
     /// Starts a proxy in front of this server.
@@ -256,7 +253,7 @@ impl Postgres {
         self.signal(Signal::QUIT);
         self.signal(Signal::CONT);
         // It may still accept a client, and would then wait for that client's first message.
-        while programs::is_running(&mut self.process) {
+        while shared::is_running(&mut self.process) {
             thread::sleep(PAUSE);
             self.signal_children(Signal::KILL);
         }
@@ -317,18 +314,18 @@ impl Postgres {
         };
         let port = self.port.number;
         let folder = self.dir.path();
-        programs::wait_until_ready(&mut self.process, port, folder, is_ready)
+        shared::wait_until_ready(&mut self.process, port, folder, is_ready)
     }
 
     fn signal(&mut self, signal: Signal) {
-        if programs::is_running(&mut self.process) {
+        if shared::is_running(&mut self.process) {
             let _ = kill_process(Pid::from_child(&self.process), signal);
         }
     }
 
     /// Each child has its own process group, so each needs its own signal.
     fn signal_children(&mut self, signal: Signal) {
-        if !programs::is_running(&mut self.process) {
+        if !shared::is_running(&mut self.process) {
             return;
         }
         let parent = format!("\nPPid:\t{}\n", self.process.id());

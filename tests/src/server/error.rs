@@ -19,7 +19,13 @@ pub enum ServerError {
          pgbouncer)"
     )]
     NoPostgres(&'static str),
-    /// `psql` has reported this error.
+    /// Neither MariaDB nor MySQL is installed.
+    #[error(
+        "neither `mariadbd` nor `mysqld` is installed: install one (Debian: apt-get install \
+         mariadb-server-core), or set REDLOCKS_MYSQL to its path"
+    )]
+    NoMySql,
+    /// A database has reported this error.
     #[error("a statement failed: {0}")]
     Sql(String),
     /// The program could not be run, or its directory could not be created.

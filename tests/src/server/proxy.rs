@@ -104,6 +104,11 @@ impl Proxy {
         self.state.arm(bytes.as_ref().to_vec(), direction, flow);
     }
 
+    /// Whether [`when_request_has`](Self::when_request_has) still waits for its request.
+    pub(crate) fn is_armed(&self) -> bool {
+        self.state.is_armed()
+    }
+
     /// Closes all connections. Data that was not forwarded is lost.
     pub fn cut(&self) {
         self.state.cut();

@@ -122,6 +122,10 @@ impl ProxyState {
         });
     }
 
+    pub(super) fn is_armed(&self) -> bool {
+        self.state().armed.is_some()
+    }
+
     pub(super) fn heal(&self) {
         self.change(|state| {
             state.armed = None;

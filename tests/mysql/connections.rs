@@ -1,0 +1,95 @@
+//! TLS, idle connections, and the defaults of a session.
+
+use std::time::SystemTime;
+
+use futures::TryStreamExt;
+use redlocks::node::{FailureKind, Vote};
+use redlocks_tests::mysql::{MySql, MySqlOptions};
+
+use crate::support::{LONG, acquire, begin_with, key, open, redlock, user_with, wait_until};
+
+#[tokio::test]
+async fn tls_checks_the_authority_of_the_server() {
+    let [server, other] = [(); 2].map(|()| MySqlOptions::new().tls().start().unwrap());
+    let url = user_with(&server, "ALL");
+    let trusting = |authority: &MySql| {
+        let file = authority.certificate().unwrap().display();
+        format!("{url}?ssl-mode=verify_identity&ssl-ca={file}")
+    };
+    for url in [
+        trusting(&server),
+        format!("{url}?ssl-mode=required"),
+        url.clone(),
+    ] {
+        assert_eq!(
+            acquire(&open(&url), "r", "mine").await.unwrap(),
+            Vote::granted()
+        );
+    }
+    for url in [trusting(&other), format!("{url}?ssl-mode=verify_identity")] {
+        let error = acquire(&open(&url), "r", "mine").await.unwrap_err();
+        assert!(error.to_string().contains("certificate"), "{error}");
+        assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+    }
+    let plain = open(&format!("{url}?ssl-mode=disabled"));
+    let error = acquire(&plain, "r", "mine").await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+}
+
+#[tokio::test]
+async fn a_url_that_demands_tls_sends_nothing_in_plain_text() {
+    let server = MySql::start().unwrap();
+    let proxy = server.proxy().unwrap();
+    for mode in ["required", "verify_ca", "verify_identity"] {
+        let node = open(&format!("{}?ssl-mode={mode}", proxy.url()));
+        let error = acquire(&node, "r", "mine").await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+        assert!(error.to_string().contains("TLS"), "{error}");
+    }
+    assert_eq!(proxy.traffic().requests.arrived, 0);
+}
+
+#[tokio::test]
+async fn a_request_succeeds_after_the_server_has_closed_idle_connections() {
+    let server = MySql::start().unwrap();
+    let node = open(&server.url());
+    server.sql("SET GLOBAL wait_timeout = 2").unwrap();
+    acquire(&node, "a", "mine").await.unwrap();
+    let are_closed = async || server.connections().unwrap().is_empty();
+    wait_until("the server closes the connections", are_closed).await;
+    assert_eq!(acquire(&node, "b", "mine").await.unwrap(), Vote::granted());
+}
+
+#[tokio::test]
+async fn the_defaults_of_the_server_do_not_matter() {
+    let server = MySql::start().unwrap();
+    let mode = match server.is_mariadb() {
+        true => "ANSI,NO_BACKSLASH_ESCAPES,EMPTY_STRING_IS_NULL",
+        false => "ANSI,NO_BACKSLASH_ESCAPES",
+    };
+    let defaults = format!(
+        "SET GLOBAL autocommit = 0, GLOBAL time_zone = '+12:45', GLOBAL sql_mode = '{mode}',
+            GLOBAL sql_select_limit = 1, GLOBAL sql_safe_updates = 1;
+        SET GLOBAL TRANSACTION ISOLATION LEVEL READ UNCOMMITTED"
+    );
+    server.sql(&defaults).unwrap();
+    // The driver would set the time zone to UTC.
+    let url = server.url() + "?timezone=-11:00";
+    let [here, there] = [redlock(&url), redlock(&url)];
+
+    let guard = here.lock_all(["a", "b"]).await.unwrap();
+    assert!(there.lock("b").try_acquire().await.unwrap().is_none());
+    let listed: Vec<_> = there.list("").unwrap().try_collect().await.unwrap();
+    assert_eq!(listed.len(), 2);
+
+    // A new counter starts from the server's clock.
+    let fence: u64 = there.lock("c").fenced().await.unwrap().fence().into();
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap();
+    assert!(now.as_micros().abs_diff(fence.into()) < LONG.as_micros());
+
+    let delete = format!("DELETE FROM redlocks WHERE id = {}", key("a"));
+    let uncommitted = begin_with(&server, &delete).await;
+    assert!(there.is_locked("a").await.unwrap());
+    drop(uncommitted);
+    assert!(guard.release().await.is_released());
+}

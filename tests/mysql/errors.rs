@@ -1,0 +1,109 @@
+//! A server or a login that cannot be used gives a clear error, and nothing is written.
+
+use redlocks::{
+    node::{FailureKind, LockNode, NodeError, Vote},
+    records::RecordNode,
+};
+use redlocks_tests::mysql::MySql;
+
+use crate::support::{acquire, create_table, open, resource, user_with};
+
+#[track_caller]
+fn assert_error(error: &NodeError, kind: FailureKind, phrase: &str) {
+    assert_eq!(error.kind(), kind, "{error}");
+    assert!(error.to_string().contains(phrase), "{error}");
+}
+
+async fn assert_misconfigured(url: &str, phrase: &str) {
+    let error = acquire(&open(url), "r", "mine").await.unwrap_err();
+    assert_error(&error, FailureKind::Misconfigured, phrase);
+}
+
+#[tokio::test]
+async fn a_wrong_password_or_database_is_named() {
+    let server = MySql::start().unwrap();
+    user_with(&server, "ALL");
+    assert_misconfigured(
+        &server.url_of("app", "wrong"),
+        "Access denied for user 'app'",
+    )
+    .await;
+    assert_misconfigured(&(server.url() + "s"), "Unknown database 'shops'").await;
+    assert_eq!(server.sql("SHOW TABLES").unwrap(), "");
+}
+
+#[tokio::test]
+async fn each_missing_privilege_is_named_and_create_is_needed_only_once() {
+    let server = MySql::start().unwrap();
+    let needed = ["SELECT", "INSERT", "UPDATE", "DELETE"];
+    assert_misconfigured(&user_with(&server, &needed.join(",")), "grant CREATE").await;
+    assert_eq!(server.sql("SHOW TABLES").unwrap(), "");
+
+    create_table(&server, &server.url());
+    for missing in needed {
+        let others: Vec<_> = needed.into_iter().filter(|&name| name != missing).collect();
+        assert_misconfigured(&user_with(&server, &others.join(",")), missing).await;
+        assert_eq!(server.sql("SELECT * FROM redlocks").unwrap(), "");
+    }
+
+    let node = open(&user_with(&server, &needed.join(",")));
+    assert_eq!(acquire(&node, "r", "mine").await.unwrap(), Vote::granted());
+}
+
+#[tokio::test]
+async fn a_foreign_table_is_not_changed() {
+    let server = MySql::start().unwrap();
+    for columns in [
+        "a INT, b TEXT, c INT",
+        // Without the key, two clients could both insert a lock.
+        "id VARBINARY(64), data LONGBLOB, keep_until BIGINT",
+        "id VARCHAR(64) PRIMARY KEY, data TEXT, keep_until BIGINT",
+    ] {
+        let create = format!(
+            "DROP TABLE IF EXISTS redlocks; CREATE TABLE redlocks ({columns});
+            INSERT INTO redlocks VALUES (1, 2, 3)"
+        );
+        server.sql(&create).unwrap();
+        assert_misconfigured(&server.url(), "the table redlocks has other columns").await;
+        assert_eq!(server.sql("SELECT * FROM redlocks").unwrap(), "1|2|3");
+    }
+}
+
+/// The server itself would let an administrator write, and anyone read.
+#[tokio::test]
+async fn a_read_only_server_answers_no_request() {
+    let server = MySql::start().unwrap();
+    let urls = [server.url(), user_with(&server, "ALL")];
+    let open_all = || urls.each_ref().map(|url| open(url));
+    let assert_rejected = async |nodes: &[RecordNode]| {
+        for node in nodes {
+            for error in [
+                // This one would be refused, and so write nothing.
+                acquire(node, "held", "theirs").await.unwrap_err(),
+                acquire(node, "free", "theirs").await.unwrap_err(),
+                node.inspect(&resource("held")).await.unwrap_err(),
+                node.list("", None).await.unwrap_err(),
+                node.reset(&resource("held")).await.unwrap_err(),
+            ] {
+                assert_error(&error, FailureKind::Rejected, "read-only");
+            }
+        }
+    };
+    server.sql("SET GLOBAL read_only = 1").unwrap();
+    assert_rejected(&open_all()).await;
+    assert_eq!(server.sql("SHOW TABLES").unwrap(), "");
+
+    server.sql("SET GLOBAL read_only = 0").unwrap();
+    let connected = open_all();
+    for node in &connected {
+        assert_eq!(
+            acquire(node, "held", "mine").await.unwrap(),
+            Vote::granted()
+        );
+    }
+    server.sql("SET GLOBAL read_only = 1").unwrap();
+    let before = server.sql("SELECT * FROM redlocks").unwrap();
+    assert_rejected(&connected).await;
+    assert_rejected(&open_all()).await;
+    assert_eq!(server.sql("SELECT * FROM redlocks").unwrap(), before);
+}

@@ -1,0 +1,131 @@
+//! The outages of `redlocks_tests::outages`, and a history of locks while the server fails.
+
+use std::{cell::Cell, sync::Arc};
+
+use futures::future::join_all;
+use redlocks::{
+    node::LockNode,
+    runtime::{Runtime, TokioRuntime},
+};
+use redlocks_tests::{
+    history::{Grant, History, Outcome, Update},
+    mysql::MySql,
+    outages::{Outage, run_on_mysql},
+};
+use tokio::{select, time::sleep};
+
+use crate::support::{MS, builder, open, resource, wait_until};
+
+async fn survives(outage: Outage) {
+    let connect = async |url: String| Ok(Arc::new(open(&url)) as Arc<dyn LockNode>);
+    match run_on_mysql(outage, connect).await {
+        Ok(report) => println!("{report}"),
+        Err(error) => panic!("{outage:?}: {error}"),
+    }
+}
+
+macro_rules! outages {
+    ($($name:ident: $outage:ident,)*) => {
+        $(
+            #[tokio::test]
+            #[ignore = "slow"]
+            async fn $name() {
+                survives(Outage::$outage).await;
+            }
+        )*
+
+        #[test]
+        fn every_outage_of_mysql_has_its_test() {
+            let tested = [$(Outage::$outage,)*];
+            let untested = Outage::ALL.into_iter().filter(|outage| !tested.contains(outage));
+            let of_redis = [Outage::RejectedSubscriptions, Outage::RejectedQueries];
+            assert_eq!(untested.collect::<Vec<_>>(), of_redis);
+        }
+    };
+}
+
+outages! {
+    absent_at_start: AbsentAtStart,
+    killed: Killed,
+    hung: Hung,
+    refused: Refused,
+    cut_in_the_middle_of_a_reply: CutInReply,
+    lost_replies: LostReplies,
+    lost_requests: LostRequests,
+    a_request_that_arrives_late: LateRequest,
+    a_wrong_password_made_right: WrongPassword,
+    a_replica_promoted: Replica,
+    failover: Failover,
+    distant: Distant,
+    closed_while_idle: ClosedWhileIdle,
+    dead_connection: DeadConnection,
+    dead_connection_while_reading: DeadConnectionWhileReading,
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn locks_exclude_each_other_while_the_server_freezes_and_crashes() {
+    let mut server = MySql::start().unwrap();
+    let proxy = server.proxy().unwrap();
+    let clock = Arc::new(TokioRuntime::new());
+    let history = History::new(Arc::clone(&clock) as _);
+    let counter = Cell::new(0);
+    let ttl = 1_000 * MS;
+
+    let client = async |name: &str| {
+        let builder = builder().ttl(ttl).node_timeout(ttl / 4);
+        let redlock = builder.node(open(&proxy.url())).build().unwrap();
+        loop {
+            let requested = clock.now();
+            // Without a queue, the clients often race for the same record.
+            let Ok(Some(guard)) = redlock.lock("r").fenced().try_acquire().await else {
+                sleep(5 * MS).await;
+                continue;
+            };
+            let fence = guard.fence().into();
+            let is_valid = || guard.is_valid();
+            let granted = clock.now();
+            if let Some(hold) = history.begin(name, guard.resource(), is_valid) {
+                history.grant(Grant::new(name, resource("r"), fence, requested, granted));
+                let hold = hold.fenced(fence);
+                let read = counter.get();
+                sleep(10 * MS).await;
+                if hold.confirm(is_valid) {
+                    counter.set(read + 1);
+                    history.update(Update::new(name, resource("r"), read, Outcome::Done));
+                }
+            }
+            guard.release().await;
+        }
+    };
+    let progress = async || {
+        let wanted = counter.get() + 10;
+        wait_until("the clients make progress", async || {
+            counter.get() >= wanted
+        })
+        .await;
+    };
+    let faults = async {
+        for _ in 0..2 {
+            progress().await;
+            server.stop();
+            sleep(ttl + ttl / 4).await;
+            server.cont();
+            progress().await;
+            server.restart().unwrap();
+            progress().await;
+            // These requests arrive after other clients have held the lock.
+            proxy.freeze();
+            sleep(20 * MS).await;
+            proxy.strand();
+            progress().await;
+            proxy.deliver();
+        }
+        progress().await;
+    };
+    select! {
+        _ = join_all(["a", "b", "c", "d"].map(client)) => {}
+        () = faults => {}
+    }
+    assert_eq!(history.check(), []);
+}

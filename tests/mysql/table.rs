@@ -1,0 +1,132 @@
+//! Creating and sweeping the table, rows that others have locked, and the risks of a server.
+
+use futures::{TryStreamExt, future::join_all};
+use redlocks::node::{LockNode, Vote};
+use redlocks_tests::mysql::{MySql, MySqlOptions};
+use tokio::select;
+
+use crate::support::{acquire, begin_with, create_table, key, open, redlock, resource, wait_until};
+
+#[tokio::test]
+async fn reading_creates_and_writes_nothing() {
+    let server = MySql::start().unwrap();
+    let read = async || {
+        let node = open(&server.url());
+        node.connect().unwrap().await.unwrap();
+        let redlock = redlock(&server.url());
+        assert!(!redlock.is_locked("r").await.unwrap());
+        assert_eq!(redlock.inspect("r").await.unwrap().waiting(), 0);
+        let listed: Vec<_> = redlock.list("").unwrap().try_collect().await.unwrap();
+        assert!(listed.is_empty());
+    };
+    read().await;
+    assert_eq!(server.sql("SHOW TABLES").unwrap(), "");
+
+    create_table(&server, &server.url());
+    server
+        .sql("INSERT INTO redlocks VALUES ('old', 'x', 0)")
+        .unwrap();
+    read().await;
+    assert_eq!(server.sql("SELECT id FROM redlocks").unwrap(), "old");
+}
+
+#[tokio::test]
+async fn many_first_locks_create_the_table_and_one_is_granted() {
+    let server = MySql::start().unwrap();
+    // The second name is a reserved word.
+    for table in ["redlocks", "lock", "t3"] {
+        let url = format!("{}?table={table}", server.url());
+        let client = async |number: u32| {
+            acquire(&open(&url), "r", &number.to_string())
+                .await
+                .unwrap()
+        };
+        let votes = join_all((0..16).map(client)).await;
+        let granted = votes.iter().filter(|&&vote| vote == Vote::granted());
+        assert_eq!(granted.count(), 1, "{votes:?}");
+    }
+    assert_eq!(server.sql("SHOW TABLES").unwrap(), "lock\nredlocks\nt3");
+}
+
+/// A sweep that waited for a row would keep its locks on other rows, and on the gaps between them.
+#[tokio::test]
+async fn the_sweep_deletes_old_rows_and_skips_a_locked_one() {
+    let server = MySql::start().unwrap();
+    create_table(&server, &server.url());
+    // This is more than one batch.
+    let rows: Vec<_> = (0..300)
+        .map(|number| format!("('old{number}', 'x', 0)"))
+        .collect();
+    let insert = format!("INSERT INTO redlocks VALUES {}", rows.join(","));
+    server.sql(&insert).unwrap();
+    let lock = "SELECT * FROM redlocks WHERE id = 'old150' FOR UPDATE";
+    let _transaction = begin_with(&server, lock).await;
+
+    let guard = redlock(&server.url()).lock("r").await.unwrap();
+    let old = || server.sql("SELECT id FROM redlocks WHERE id LIKE 'old%'");
+    wait_until("the rows are deleted", async || old().unwrap() == "old150").await;
+    assert!(guard.release().await.is_released());
+}
+
+#[tokio::test]
+async fn a_locked_row_does_not_delay_other_names() {
+    let server = MySql::start().unwrap();
+    let node = open(&server.url());
+    acquire(&node, "locked", "mine").await.unwrap();
+    let lock = format!(
+        "SELECT * FROM redlocks WHERE id = {} FOR UPDATE",
+        key("locked")
+    );
+    let _transaction = begin_with(&server, &lock).await;
+
+    // Each attempt waits for the row, and then fails.
+    let blocked = async {
+        loop {
+            node.reset(&resource("locked")).await.unwrap_err();
+        }
+    };
+    let waiting = || {
+        let sql = "SELECT id FROM information_schema.processlist WHERE info LIKE 'UPDATE%'";
+        server.sql(sql).unwrap()
+    };
+    let other_name = async || {
+        let before = waiting();
+        assert_eq!(
+            acquire(&node, "other", "mine").await.unwrap(),
+            Vote::granted()
+        );
+        assert!(node.reset(&resource("other")).await.unwrap().is_some());
+        // Each attempt has a new connection.
+        !before.is_empty() && waiting() == before
+    };
+    select! {
+        () = blocked => {}
+        () = wait_until("another name is served during one attempt", other_name) => {}
+    }
+}
+
+#[tokio::test]
+async fn unsafe_settings_are_reported_as_risks() {
+    let options = MySqlOptions::new()
+        .set("log_bin", "binlog")
+        .set("sync_binlog", "1");
+    let server = options.start().unwrap();
+    for (change, expected) in [
+        ("DO 0", &[][..]),
+        ("SET GLOBAL sync_binlog = 0", &["delayed_writes"]),
+        (
+            "SET GLOBAL sync_binlog = 1, GLOBAL innodb_flush_log_at_trx_commit = 2",
+            &["delayed_writes"],
+        ),
+        (
+            "SET GLOBAL innodb_flush_log_at_trx_commit = 1; ALTER TABLE redlocks ENGINE = MyISAM",
+            &["storage_engine"],
+        ),
+    ] {
+        server.sql(change).unwrap();
+        let node = open(&server.url());
+        assert_eq!(acquire(&node, "r", "mine").await.unwrap(), Vote::granted());
+        let kinds: Vec<_> = node.info().risks().map(|(kind, _)| kind).collect();
+        assert_eq!(kinds, expected, "{change}");
+    }
+}

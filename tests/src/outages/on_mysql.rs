@@ -1,0 +1,125 @@
+//! MySQL in the outage tests.
+
+use std::mem;
+
+use redlock_core::{LockNode, Operation};
+use redlocks::mysql::MySqlStore;
+
+use super::{
+    Failed, Outage,
+    harness::{ACQUIRE, EXTEND, Execution, Harness, PASSWORD, Store, ensure},
+};
+use crate::mysql::MySql;
+
+pub(super) fn prepare(outage: Outage) -> Result<Harness<MySql>, Failed> {
+    let server = start()?;
+    let proxy = server.proxy()?;
+    let mut url = proxy.url();
+    if outage == Outage::WrongPassword {
+        server.sql("CREATE USER app IDENTIFIED BY 'another'; GRANT ALL ON shop.* TO app")?;
+        url = url.replace("root@", &format!("app:{PASSWORD}@"));
+    }
+    Ok(Harness::new(outage, server, proxy, url))
+}
+
+/// Starts a server that records for each swap whether the lock was held before it and after it.
+fn start() -> Result<MySql, Failed> {
+    let server = MySql::start()?;
+    server.sql(&MySqlStore::open(server.url())?.setup_sql())?;
+    server.sql(
+        "CREATE TABLE swaps (was_held BOOL, is_held BOOL);
+        CREATE TRIGGER inserted AFTER INSERT ON redlocks FOR EACH ROW
+            INSERT INTO swaps VALUES (FALSE, NEW.data LIKE '% held,%');
+        CREATE TRIGGER updated AFTER UPDATE ON redlocks FOR EACH ROW
+            INSERT INTO swaps VALUES (OLD.data LIKE '% held,%', NEW.data LIKE '% held,%')",
+    )?;
+    Ok(server)
+}
+
+impl Store for MySql {
+    fn kill(&mut self) {
+        self.kill();
+    }
+
+    fn restart(&mut self) -> Result<(), Failed> {
+        Ok(self.restart()?)
+    }
+
+    fn stop(&mut self) {
+        self.stop();
+    }
+
+    fn cont(&mut self) {
+        self.cont();
+    }
+
+    fn executions(&self, operation: Operation) -> Result<u64, Failed> {
+        let change = match operation {
+            ACQUIRE => "NOT was_held AND is_held",
+            EXTEND => "was_held AND is_held",
+            _ => "was_held AND NOT is_held",
+        };
+        let count = self.sql(&format!("SELECT COUNT(*) FROM swaps WHERE {change}"))?;
+        Ok(count.parse()?)
+    }
+
+    fn keys(&self) -> Result<Vec<String>, Failed> {
+        let held = self.sql("SELECT data FROM redlocks WHERE data LIKE '% held,%'")?;
+        let names = held.lines().filter_map(|record| record.split(' ').nth(1));
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    fn connections(&self) -> Result<usize, Failed> {
+        Ok(self.connections()?.len())
+    }
+
+    async fn run_own_outage(
+        outage: Outage,
+        harness: &mut Harness<Self>,
+        node: &dyn LockNode,
+    ) -> Result<(), Failed> {
+        match outage {
+            Outage::WrongPassword => wrong_password(harness, node).await,
+            Outage::Replica => replica(harness, node).await,
+            Outage::Failover => failover(harness, node).await,
+            _ => Err("this outage is not defined for MySQL".into()),
+        }
+    }
+}
+
+async fn wrong_password(harness: &mut Harness<MySql>, node: &dyn LockNode) -> Result<(), Failed> {
+    harness
+        .expect_error(node, ACQUIRE, Execution::NotExecuted)
+        .await?;
+    let correction = format!("ALTER USER app IDENTIFIED BY '{PASSWORD}'");
+    harness.server.sql(&correction)?;
+    harness.expect_recovery(node).await
+}
+
+async fn replica(harness: &mut Harness<MySql>, node: &dyn LockNode) -> Result<(), Failed> {
+    harness.warm_up(node).await?;
+    harness.server.sql("SET GLOBAL read_only = 1")?;
+    for operation in [ACQUIRE, EXTEND] {
+        harness
+            .expect_error(node, operation, Execution::NotExecuted)
+            .await?;
+    }
+    harness.server.sql("SET GLOBAL read_only = 0")?;
+    harness.expect_recovery(node).await
+}
+
+/// The old primary keeps its connections, and is read-only.
+async fn failover(harness: &mut Harness<MySql>, node: &dyn LockNode) -> Result<(), Failed> {
+    harness.warm_up(node).await?;
+    let mut old = start()?;
+    mem::swap(&mut harness.server, &mut old);
+    harness.proxy.lead_to_port(harness.server.port());
+    old.sql("SET GLOBAL read_only = 1")?;
+    let before = old.executions(ACQUIRE)?;
+    // The read fails, and is repeated on a new connection.
+    harness.expect_recovery(node).await?;
+    let has_written = old.executions(ACQUIRE)? > before;
+    ensure(!has_written, || {
+        "the old primary has granted a lock".to_owned()
+    })
+}
