@@ -8,7 +8,7 @@ mod turns;
 
 use std::{
     slice,
-    sync::{Arc, Mutex, MutexGuard, Once},
+    sync::{Arc, Mutex, Once},
     time::{Duration, Instant},
 };
 
@@ -122,12 +122,9 @@ impl RecordNode {
                 }
                 Session::new(node.label(), &mut connection).identity().await
             };
-            if let Some(id) = pool.in_time(read).await? {
-                *node.id() = Some(id);
-            }
-            Ok(())
+            pool.in_time(read).await.map(|id| node.remember(id))
         });
-        let result: Result<()> = task.await.map_err(|_| self.panicked())?;
+        let result = task.await.map_err(|_| self.panicked())?;
         result.map_err(|error| error.with_delivery(Delivery::NotSent))
     }
 
@@ -165,8 +162,15 @@ impl RecordNode {
         Ok(thread)
     }
 
-    fn id(&self) -> MutexGuard<'_, Option<ServerId>> {
-        locked(&self.0.id)
+    fn id(&self) -> Option<ServerId> {
+        *locked(&self.0.id)
+    }
+
+    /// A read that has found no identity may be out of date, so it does not replace a known one.
+    fn remember(&self, id: Option<ServerId>) {
+        if id.is_some() {
+            *locked(&self.0.id) = id;
+        }
     }
 
     fn panicked(&self) -> NodeError {
@@ -186,10 +190,12 @@ impl LockNode for RecordNode {
         self.run(request.resources.as_slice(), |session| {
             Box::pin(async move {
                 // Without the identity, a store that is listed twice would have two votes.
-                let is_release = matches!(own.operation, Operation::Release { .. });
-                if node.id().is_none() && !is_release {
-                    let id = session.ensure_identity().await?;
-                    *node.id() = Some(id);
+                if node.id().is_none() {
+                    let id = match own.operation {
+                        Operation::Acquire { .. } => Some(session.ensure_identity().await?),
+                        _ => session.identity().await?,
+                    };
+                    node.remember(id);
                 }
                 session.call(&own).await
             })
@@ -218,7 +224,7 @@ impl LockNode for RecordNode {
     }
 
     fn info(&self) -> NodeInfo {
-        let info = self.0.pool.store.info().with_server_id(*self.id());
+        let info = self.0.pool.store.info().with_server_id(self.id());
         CAPABILITIES.into_iter().fold(info, NodeInfo::with)
     }
 

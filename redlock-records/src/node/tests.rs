@@ -3,7 +3,10 @@
 use std::{
     collections::VecDeque,
     future::pending,
-    sync::atomic::{AtomicUsize, Ordering::SeqCst},
+    sync::{
+        MutexGuard,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
 };
 
 use futures::{future::try_join_all, poll};
@@ -13,7 +16,7 @@ use tokio::{task::yield_now, time::sleep};
 use super::*;
 use crate::{
     Record, RecordKey, Snapshot,
-    fixtures::{RELEASE, Table, acquire, closed, name, request},
+    fixtures::{RELEASE, Table, acquire, closed, extend, name, request},
 };
 
 #[derive(Clone, Default)]
@@ -185,6 +188,7 @@ async fn only_the_first_lock_gives_the_store_an_identity() {
         assert!(node.connect().is_none());
         node.inspect(&name("a")).await.unwrap();
         node.list("", None).await.unwrap();
+        node.call(&request("a", "mine", extend())).await.unwrap();
         assert_eq!(node.info().server_id(), None);
     }
     assert!(store.table().records.is_empty());
