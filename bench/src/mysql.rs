@@ -6,6 +6,7 @@ use crate::{Failure, Settings, case::Setup, client::ClientKind, free_lock, repor
 
 pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     let server = MySqlOptions::new()
+        .on_disk()
         .set("innodb_buffer_pool_size", "128M")
         .set("innodb_flush_log_at_trx_commit", "1")
         .start()?;
