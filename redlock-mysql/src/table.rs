@@ -53,7 +53,7 @@ impl Table {
         let keys = list(keys);
         format!(
             "SELECT {NOW}, {IS_WRITABLE}, id, data
-            FROM (SELECT 1) AS one LEFT JOIN `{self}` ON id IN ({keys})"
+            FROM (SELECT 1) AS one LEFT JOIN `{self}` FORCE INDEX (PRIMARY) ON id IN ({keys})"
         )
     }
 
@@ -72,7 +72,7 @@ impl Table {
     }
 
     pub(crate) fn keys(&self) -> String {
-        format!("SELECT id FROM `{self}` WHERE id > ? ORDER BY id LIMIT ?")
+        format!("SELECT id FROM `{self}` FORCE INDEX (PRIMARY) WHERE id > ? ORDER BY id LIMIT ?")
     }
 
     /// Finds rows for [`delete_old`](Self::delete_old), except those that a transaction has locked.

@@ -185,7 +185,8 @@ const MAX_CONNECTIONS: usize = 4;
 /// Longer than the stalls of an ordinary day.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When a read gives up on an old connection. This leaves time to renew a lock on a new one.
+/// When a read gives up on an old connection. With the default TTL, this leaves time to renew a
+/// lock on a new one.
 const LONGEST_SILENCE: Duration = Duration::from_secs(2);
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
