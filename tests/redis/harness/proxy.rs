@@ -64,6 +64,21 @@ fn one_connection_can_be_closed_in_the_middle_of_a_reply() {
     ping(&client(&proxy));
 }
 
+/// Otherwise, the handshake of a pool's other connection could use up a cut.
+#[test]
+fn a_flow_that_a_request_has_started_spares_other_connections() {
+    let (server, proxy) = start();
+    let cut = client(&proxy);
+    proxy.when_request_has("list", Direction::Replies, Flow::CutAfter(1));
+    send(&cut, "BLPOP list 0");
+    proxy
+        .wait_until(|traffic| traffic.requests.passed > 0)
+        .unwrap();
+    ping(&client(&proxy));
+    server.cmd::<u64>(&["LPUSH", "list", "item"]).unwrap();
+    assert_eq!(read_to_end(&cut), "*");
+}
+
 #[test]
 fn no_reply_follows_a_lost_one() {
     let (server, proxy) = start();

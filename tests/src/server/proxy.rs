@@ -96,8 +96,8 @@ impl Proxy {
         self.state.set(direction, flow);
     }
 
-    /// Calls [`set`](Self::set) as soon as a request with these bytes arrives, before the server
-    /// receives it.
+    /// Starts a flow as soon as a request with these bytes arrives, before the server receives it.
+    /// It affects only the connection of that request, until the next [`set`](Self::set).
     ///
     /// This happens once. The bytes are only found if the client sends them in one write.
     pub fn when_request_has(&self, bytes: impl AsRef<[u8]>, direction: Direction, flow: Flow) {

@@ -69,7 +69,7 @@ fn forward(
     while let Ok(count @ 1..) = from.read(&mut buffer) {
         let mut bytes = &buffer[..count];
         let mut since = Instant::now();
-        state.arrived(direction, bytes);
+        state.arrived(id, direction, bytes);
         while !bytes.is_empty() {
             match state.next_step(id, direction, bytes.len(), since) {
                 ForwardStep::Pass { count, cut } => {

@@ -17,8 +17,8 @@ pub(super) struct ProxyState {
 
 struct Inner {
     target: SocketAddr,
-    requests: Flow,
-    replies: Flow,
+    /// For each direction, the common flow of all connections.
+    flows: [Flow; 2],
     armed: Option<ArmedFlow>,
     traffic: Traffic,
     connections: BTreeMap<u64, ConnectionPair>,
@@ -39,6 +39,8 @@ struct ConnectionPair {
     server: TcpStream,
     /// The number of its threads that have not ended.
     threads: u8,
+    /// For each direction, a flow that a request on this connection has started.
+    own_flows: [Option<Flow>; 2],
     /// Whether bytes were lost, for each direction.
     has_lost: [bool; 2],
     /// Whether requests on this connection are held back.
@@ -66,15 +68,18 @@ impl ConnectionPair {
 }
 
 impl Inner {
-    const fn flow_mut(&mut self, direction: Direction) -> &mut Flow {
-        match direction {
-            Direction::Requests => &mut self.requests,
-            Direction::Replies => &mut self.replies,
-        }
+    /// The flow of one connection. Its own comes before the common one.
+    fn flow_of(&mut self, id: u64, direction: Direction) -> &mut Flow {
+        let pair = self.connections.get_mut(&id);
+        let own = pair.and_then(|pair| pair.own_flows[direction as usize].as_mut());
+        own.unwrap_or(&mut self.flows[direction as usize])
     }
 
     fn set(&mut self, direction: Direction, flow: Flow) {
-        *self.flow_mut(direction) = flow;
+        self.flows[direction as usize] = flow;
+        for pair in self.connections.values_mut() {
+            pair.own_flows[direction as usize] = None;
+        }
         if flow == Flow::Lose {
             return;
         }
@@ -92,8 +97,7 @@ impl ProxyState {
     pub(super) fn new(target: SocketAddr) -> Self {
         let state = Inner {
             target,
-            requests: Flow::Pass,
-            replies: Flow::Pass,
+            flows: [Flow::Pass; 2],
             armed: None,
             traffic: Traffic::default(),
             connections: BTreeMap::new(),
@@ -222,6 +226,7 @@ impl ProxyState {
                 client,
                 server,
                 threads: 2,
+                own_flows: [None; 2],
                 has_lost,
                 frozen: false,
             };
@@ -239,7 +244,7 @@ impl ProxyState {
 
     // Called by the threads of a connection.
 
-    pub(super) fn arrived(&self, direction: Direction, bytes: &[u8]) {
+    pub(super) fn arrived(&self, id: u64, direction: Direction, bytes: &[u8]) {
         self.change(|state| {
             state.traffic.of_mut(direction).arrived += bytes.len() as u64;
             let is_trigger = |armed: &mut ArmedFlow| {
@@ -247,9 +252,10 @@ impl ProxyState {
                 bytes.windows(length).any(|window| window == armed.bytes)
             };
             if direction == Direction::Requests
+                && let Some(pair) = state.connections.get_mut(&id)
                 && let Some(armed) = state.armed.take_if(is_trigger)
             {
-                state.set(armed.direction, armed.flow);
+                pair.own_flows[armed.direction as usize] = Some(armed.flow);
             }
         });
     }
@@ -295,7 +301,7 @@ impl ProxyState {
             let flow = if held {
                 Flow::Hold
             } else {
-                *state.flow_mut(direction)
+                *state.flow_of(id, direction)
             };
             let (due, step) = match flow {
                 Flow::Pass => return all,
@@ -315,11 +321,11 @@ impl ProxyState {
                     return ForwardStep::Lost;
                 }
                 Flow::CutAfter(left) if left > count => {
-                    *state.flow_mut(direction) = Flow::CutAfter(left - count);
+                    *state.flow_of(id, direction) = Flow::CutAfter(left - count);
                     return all;
                 }
                 Flow::CutAfter(left) => {
-                    *state.flow_mut(direction) = Flow::Pass;
+                    *state.flow_of(id, direction) = Flow::Pass;
                     return ForwardStep::Pass {
                         count: left,
                         cut: true,
