@@ -178,7 +178,9 @@ impl MySql {
 impl MySql {
     /// Suspends the server (SIGSTOP). Its connections stay open, but it does not answer.
     pub fn stop(&mut self) {
-        self.signal(Signal::STOP);
+        if programs::is_running(&mut self.process) {
+            programs::suspend(&self.process);
+        }
     }
 
     /// Continues a suspended server (SIGCONT).

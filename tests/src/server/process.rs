@@ -14,6 +14,7 @@ use super::{
     Options, ServerError,
     certificate::Certificate,
     port::{self, Port},
+    programs,
     temp_dir::TempDir,
 };
 
@@ -66,7 +67,7 @@ impl Server {
 
     /// Suspends the process (SIGSTOP). Its connections stay open, but it does not answer.
     pub fn stop(&self) {
-        self.signal(Signal::STOP);
+        programs::suspend(&self.child);
     }
 
     /// Continues a suspended process (SIGCONT). It executes the requests that have arrived

@@ -8,6 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+
 use super::ServerError;
 
 /// Searches the `PATH`, and then other folders. It resolves symbolic links, because the `PATH` may
@@ -59,6 +61,16 @@ pub(crate) fn wait_until_ready(
 /// After a process has ended, its id may belong to another one.
 pub(crate) fn is_running(process: &mut Child) -> bool {
     matches!(process.try_wait(), Ok(None))
+}
+
+/// Sends SIGSTOP, and waits until it has taken effect. The signal wakes only one thread, and the
+/// others can answer requests until that one runs.
+pub(crate) fn suspend(process: &Child) {
+    let id = Pid::from_child(process);
+    let until = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+    if kill_process(id, Signal::STOP).is_ok() {
+        let _ = waitid(WaitId::Pid(id), until);
+    }
 }
 
 pub(crate) const PAUSE: Duration = Duration::from_millis(5);
