@@ -33,6 +33,14 @@ fn start() -> Result<MySql, Failed> {
         CREATE TRIGGER updated AFTER UPDATE ON redlocks FOR EACH ROW
             INSERT INTO swaps VALUES (OLD.data LIKE '% held,%', NEW.data LIKE '% held,%')",
     )?;
+    // If the sweep deleted a row between a read and its swap, that swap would not be recorded.
+    for change in ["INSERT", "UPDATE"] {
+        server.sql(&format!(
+            "CREATE TRIGGER keep_at_{change} BEFORE {change} ON redlocks FOR EACH ROW
+                SET NEW.keep_until = {}",
+            i64::MAX
+        ))?;
+    }
     Ok(server)
 }
 
