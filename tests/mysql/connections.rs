@@ -57,6 +57,7 @@ async fn a_request_succeeds_after_the_server_has_closed_idle_connections() {
     acquire(&node, "a", "mine").await.unwrap();
     let are_closed = async || server.connections().unwrap().is_empty();
     wait_until("the server closes the connections", are_closed).await;
+    server.sql("SET GLOBAL wait_timeout = DEFAULT").unwrap();
     assert_eq!(acquire(&node, "b", "mine").await.unwrap(), Vote::granted());
 }
 

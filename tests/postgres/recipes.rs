@@ -104,7 +104,7 @@ async fn a_cached_value_is_computed_by_one_of_three_hosts() {
         Ok::<_, Error>("value".to_owned())
     };
     let get = async |host: &Redlock| {
-        let request = host.get_or_compute(&cache, "k", HOUR);
+        let request = host.get_or_compute(&cache, "k", HOUR).timeout(LONG);
         request.run(compute).await.unwrap()
     };
     assert_eq!(join_all(hosts.iter().map(get)).await, ["value"; 3]);

@@ -235,7 +235,9 @@ pub(super) async fn a_release_with_a_ticket_puts_it_back(context: &Context<'_>) 
 }
 
 pub(super) async fn a_full_queue_keeps_the_smallest_tickets(context: &Context<'_>) -> RuleResult {
-    let name = line_up(context, &[]).await?;
+    let name = resource("r");
+    // On a slow store, filling the queue can take longer than the usual TTL.
+    context.acquire_for(&name, &token("holder"), *HOUR).await?;
     let numbers: Vec<u64> = (1..=1030).rev().collect();
     for batch in numbers.chunks(10) {
         try_join_all(
