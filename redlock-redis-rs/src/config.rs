@@ -182,21 +182,13 @@ impl FromUrl for RedisConnection {
 
 fn connection_info(url: &ServerUrl) -> Result<ConnectionInfo, UrlProblem> {
     let address = match url.address.clone() {
-        ServerAddress::Host {
-            host,
-            port,
-            tls: false,
-        } => ConnectionAddr::Tcp(host, port),
-        ServerAddress::Host {
-            host,
-            port,
-            tls: true,
-        } => ConnectionAddr::TcpTls {
+        ServerAddress::Host { host, port, .. } if url.has_tls() => ConnectionAddr::TcpTls {
             host,
             port,
             insecure: false,
             tls_params: None,
         },
+        ServerAddress::Host { host, port, .. } => ConnectionAddr::Tcp(host, port),
         ServerAddress::Socket(path) => ConnectionAddr::Unix(path.into()),
     };
     let mut settings = RedisConnectionInfo::default().set_db(url.database.into());

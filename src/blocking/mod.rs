@@ -19,11 +19,20 @@ pub use lock::Lock;
 pub use loss::LossSignal;
 pub use recipes::{Once, RwLock, Semaphore};
 pub use redlock::Redlock;
+pub use reentrant::{Reentrant, ReentrantGuard};
+
+/// Connects to one or several independent servers, with the default settings:
+/// [`open`](crate::open).
+///
+/// # Errors
+///
+/// Any error from the async function, and [`Error::CannotBlock`](crate::Error::CannotBlock).
 #[cfg(any(
     feature = "fred",
     feature = "mysql",
     feature = "postgres",
     feature = "redis-rs"
 ))]
-pub use redlock::open;
-pub use reentrant::{Reentrant, ReentrantGuard};
+pub fn open<Kind>(urls: impl crate::IntoUrls<Kind>) -> Result<Redlock, crate::Error> {
+    Redlock::new(crate::builder(urls)?)
+}

@@ -153,19 +153,3 @@ impl Redlock {
         self.bridge.wait(self.bridge.redlock.flush(limit))
     }
 }
-
-/// Connects to one or several independent servers, with the default settings:
-/// [`open`](crate::open).
-///
-/// # Errors
-///
-/// Any error from the async function, and [`Error::CannotBlock`].
-#[cfg(any(
-    feature = "fred",
-    feature = "mysql",
-    feature = "postgres",
-    feature = "redis-rs"
-))]
-pub fn open<Kind>(urls: impl crate::IntoUrls<Kind>) -> Result<Redlock, Error> {
-    Redlock::new(crate::builder(urls)?)
-}

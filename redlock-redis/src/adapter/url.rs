@@ -84,16 +84,11 @@ impl ServerUrl {
             .split_once("://")
             .map_or("", |(scheme, _)| scheme)
             .to_ascii_lowercase();
-        let transport = match scheme.as_str() {
-            "redis" | "valkey" => Transport::Tcp,
-            "rediss" | "valkeys" => Transport::Tls,
-            "unix" | "redis+unix" | "valkey+unix" if cfg!(unix) => Transport::Socket,
+        let url = Url::parse(text).map_err(|_| UrlProblem::Syntax);
+        let mut server = match scheme.as_str() {
+            "redis" | "rediss" | "valkey" | "valkeys" => Self::of_host(&url?, default_port)?,
+            "unix" | "redis+unix" | "valkey+unix" if cfg!(unix) => Self::of_socket(&url?)?,
             _ => return Err(UrlProblem::Scheme.into()),
-        };
-        let url = Url::parse(text).map_err(|_| UrlProblem::Syntax)?;
-        let mut server = match transport {
-            Transport::Tcp | Transport::Tls => Self::of_host(&url, transport, default_port)?,
-            Transport::Socket => Self::of_socket(&url)?,
         };
         // The address is the label of the node, and appears in logs.
         if server.address.to_string().contains(char::is_control) {
@@ -117,8 +112,8 @@ impl ServerUrl {
         }
     }
 
-    fn of_host(url: &Url, transport: Transport, default_port: u16) -> Result<Self, UrlProblem> {
-        let tls = transport == Transport::Tls;
+    fn of_host(url: &Url, default_port: u16) -> Result<Self, UrlProblem> {
+        let tls = matches!(url.scheme(), "rediss" | "valkeys");
         // If a password contains an unescaped `/`, `?` or `#`, its beginning would be taken for the
         // host.
         let rest = [Some(url.path()), url.query(), url.fragment()];
@@ -321,14 +316,6 @@ pub enum UrlProblem {
     /// The name of the master is empty.
     #[error("is for a master without a name: add ?sentinelServiceName=NAME")]
     NamelessMaster,
-}
-
-/// The kind of connection that the scheme of a URL selects.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Transport {
-    Tcp,
-    Tls,
-    Socket,
 }
 
 fn uses_resp3(url: &Url) -> Result<bool, UrlProblem> {
