@@ -1,7 +1,7 @@
 //! Nodes that open their own connections, from a URL or a [`Config`].
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -10,7 +10,7 @@ use fred::types::{
     config::{Config, Server, ServerConfig},
 };
 use futures::{FutureExt, future::select_ok};
-use redlock_core::{ConfigError, async_trait};
+use redlock_core::{ConfigError, async_trait, locked};
 use redlock_redis::{
     Address, ChangingLogin, ClientError, Connector, FromUrl, IntoConnector, NodeUrl, Opened,
     ServerAddress, ServerUrl, SharedConnector, Subscriber, UrlError, UrlProblem,
@@ -117,11 +117,7 @@ impl ConfigConnector {
     async fn with_seeds(&self, timeout: Duration) -> Config {
         let mut config = self.config.clone();
         if let ServerConfig::Clustered { hosts, .. } = &mut config.server {
-            let mut masters = self
-                .masters
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .clone();
+            let mut masters = locked(&self.masters).clone();
             masters.retain(|master| !hosts.contains(master));
             if !masters.is_empty() && !self.any_answers(hosts, timeout / 4).await {
                 *hosts = masters;
@@ -174,7 +170,7 @@ impl Connector<FredConnection> for ConfigConnector {
         let masters = masters
             .iter()
             .map(|master| Server::new(&master.host, master.port));
-        *self.masters.lock().unwrap_or_else(PoisonError::into_inner) = masters.collect();
+        *locked(&self.masters) = masters.collect();
     }
 
     fn address(&self) -> Option<ServerAddress> {

@@ -7,7 +7,7 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -17,7 +17,7 @@ use fred::{
     types::config::{Config, Server, ServerConfig},
     util::redis_keyslot,
 };
-use redlock_core::FailureKind;
+use redlock_core::{FailureKind, locked};
 use redlock_redis::{ClientError, Command, Value};
 use tokio::sync::oneshot;
 
@@ -74,7 +74,7 @@ impl DirectConnections {
     }
 
     async fn take(&self, server: &Server, cluster: Config) -> Result<Link, ClientError> {
-        let idle = self.lock().remove(server);
+        let idle = locked(&self.0).remove(server);
         if let Some(connection) = idle.filter(|connection| !connection.is_closed()) {
             return Ok(connection);
         }
@@ -102,11 +102,7 @@ impl DirectConnections {
     }
 
     fn put(&self, server: Server, connection: Link) {
-        self.lock().insert(server, connection);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Server, Link>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0).insert(server, connection);
     }
 }
 

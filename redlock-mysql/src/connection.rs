@@ -2,10 +2,10 @@
 
 use std::{
     io::ErrorKind,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
-use redlock_core::{FailureKind, NodeError, NodeInfo, async_trait};
+use redlock_core::{FailureKind, NodeError, NodeInfo, async_trait, locked};
 use redlock_records::{Record, RecordConnection, RecordKey, Snapshot, StoreTime};
 use sqlx::{
     ConnectOptions, Executor, FromRow, MySqlConnection,
@@ -84,7 +84,7 @@ impl Connection {
         }
         let engine = found.first().map(|(engine, _)| engine.as_str());
         let info = risks(engine, &variables.into_iter().collect());
-        *database.info.lock().unwrap_or_else(PoisonError::into_inner) = info;
+        *locked(&database.info) = info;
         Ok(())
     }
 

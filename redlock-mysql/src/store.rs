@@ -1,6 +1,6 @@
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use redlock_core::{Error, NodeError, NodeInfo, async_trait};
+use redlock_core::{Error, NodeError, NodeInfo, async_trait, locked};
 use redlock_records::{RecordConnection, RecordStore};
 
 use crate::{
@@ -70,11 +70,7 @@ impl RecordStore for MySqlStore {
     }
 
     fn info(&self) -> NodeInfo {
-        self.0
-            .info
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        locked(&self.0.info).clone()
     }
 }
 

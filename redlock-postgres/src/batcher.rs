@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures::{FutureExt, future::pending, select_biased};
-use redlock_core::{FailureKind, NodeError};
+use redlock_core::{FailureKind, NodeError, locked};
 use serde_json::Value;
 use tokio::{
     sync::{mpsc::UnboundedReceiver, oneshot},
@@ -24,7 +24,6 @@ use tokio::{
 use crate::{
     client::ClientError,
     handshake::ServerFacts,
-    locked,
     messages::{Answer, Kind, Message},
     session::{Database, Session},
     task::{Task, has_ended},

@@ -26,10 +26,3 @@ pub use fence::FenceTransaction;
 pub use node::PostgresNode;
 #[cfg(feature = "tokio-postgres")]
 pub use tokio_postgres;
-
-/// Locks a mutex, ignoring poisoning: a panic cannot leave this crate's state inconsistent.
-fn locked<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
-}

@@ -17,7 +17,7 @@ use futures::{
     select_biased,
     stream::{self, BoxStream},
 };
-use redlock_core::{FailureKind, NodeError, Notification, Resource};
+use redlock_core::{FailureKind, NodeError, Notification, Resource, locked};
 use tokio::{
     sync::{
         broadcast::{self, error::RecvError},
@@ -31,7 +31,6 @@ use crate::{
     batcher::Batcher,
     client::{ClientError, Connector, ListeningConnection, within},
     config::{APPLICATION_NAME, Settings},
-    locked,
     messages::{Answer, FlaggedRow, Message},
     table::DATABASE_ID,
     task::{Task, has_ended},

@@ -6,14 +6,13 @@ use std::{
     time::Duration,
 };
 
-use redlock_core::FailureKind;
+use redlock_core::{FailureKind, locked};
 use serde_json::{Value, json};
 
 use crate::{
     client::{ClientError, Connection, within},
     config::{Settings, SharedConnector},
     handshake::{RUN_THE_SQL, ServerFacts, not_created, removed},
-    locked,
     messages::{Answer, Kind},
     table::Table,
 };

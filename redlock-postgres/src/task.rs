@@ -3,14 +3,14 @@
 use std::sync::Mutex;
 
 use futures::{FutureExt, future::BoxFuture};
-use redlock_core::FailureKind;
+use redlock_core::{FailureKind, locked};
 use tokio::{
     runtime::Handle,
     sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
     task::{AbortHandle, unconstrained},
 };
 
-use crate::{client::ClientError, locked};
+use crate::client::ClientError;
 
 /// Sends messages to a task. If that or its runtime has ended, the next message starts a new one on
 /// the caller's runtime. Dropping this ends the task.

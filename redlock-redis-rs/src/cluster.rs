@@ -1,7 +1,7 @@
 //! Nodes that open their own connections to a cluster.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -11,7 +11,7 @@ use redis::{
     cluster::{ClusterClient, ClusterConfig},
     io::tcp::TcpSettings,
 };
-use redlock_core::{ConfigError, FailureKind, async_trait};
+use redlock_core::{ConfigError, FailureKind, async_trait, locked};
 use redlock_redis::{
     Address, ClientError, Connector, IntoConnector, Opened, SharedConnector, Subscriber,
     numbered_label, within,
@@ -82,7 +82,7 @@ impl ClusterConnector {
     fn other_masters(&self) -> Vec<Client> {
         let mut masters = Vec::new();
         let first = self.servers[0].get_connection_info();
-        for master in &*self.masters.lock().unwrap_or_else(PoisonError::into_inner) {
+        for master in &*locked(&self.masters) {
             let mut address = first.addr().clone();
             if let ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } =
                 &mut address
@@ -174,7 +174,7 @@ impl Connector<RedisConnection> for ClusterConnector {
     }
 
     fn remember_masters(&self, masters: Vec<Address>) {
-        *self.masters.lock().unwrap_or_else(PoisonError::into_inner) = masters;
+        *locked(&self.masters) = masters;
     }
 
     fn password(&self) -> Option<&str> {

@@ -21,10 +21,11 @@ use futures::future::BoxFuture;
 use crate::types::Moment;
 
 pub use self::random::{OsRandom, Random, RandomError};
+pub use self::sync::locked;
 pub(crate) use self::{
     budget::Budget,
     shared_state::SharedState,
-    sync::{DropSignal, locked, warn_once},
+    sync::{DropSignal, warn_once},
     timer::LazyTimer,
 };
 #[cfg(feature = "tokio")]

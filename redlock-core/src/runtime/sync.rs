@@ -10,8 +10,8 @@ use std::{
 
 use futures::channel::oneshot;
 
-/// Locks a mutex, ignoring poisoning: a panic cannot leave this crate's state inconsistent.
-pub(crate) fn locked<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+/// Locks a mutex, ignoring poisoning: a panic cannot leave this library's state inconsistent.
+pub fn locked<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -1,7 +1,6 @@
 //! Runs the requests of a node on the library's thread: [`RecordNode`].
 
 mod pool;
-mod sync;
 #[cfg(test)]
 mod tests;
 mod turns;
@@ -16,11 +15,11 @@ use futures::{FutureExt, future::BoxFuture};
 use redlock_core::{
     Capability, Cursor, Delivery, FailureKind, KeyState, LockNode, LockPage, NodeError, NodeInfo,
     Operation, Reply, Request, Resource, ResourceSet, RuntimeThread, ServerId, Ticket, Token,
-    async_trait,
+    async_trait, locked,
 };
 use tokio::{runtime::Handle, sync::oneshot};
 
-use self::{pool::Pool, sync::locked, turns::Turns};
+use self::{pool::Pool, turns::Turns};
 use crate::{
     rules::State,
     session::{Result, Session},

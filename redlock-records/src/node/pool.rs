@@ -9,13 +9,12 @@ use std::{
 };
 
 use futures::future::join_all;
-use redlock_core::{NodeError, async_trait};
+use redlock_core::{NodeError, async_trait, locked};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::{Instant, sleep_until, timeout},
 };
 
-use super::sync::locked;
 use crate::{
     session::Result,
     store::{Record, RecordConnection, RecordKey, RecordStore, Snapshot},

@@ -10,9 +10,7 @@ use futures::{
     channel::oneshot::{self, Receiver, Sender},
     future::{Shared, join_all},
 };
-use redlock_core::Resource;
-
-use super::sync::locked;
+use redlock_core::{Resource, locked};
 
 /// The end of the latest request about each resource that has one.
 #[derive(Clone, Default)]

@@ -1,12 +1,12 @@
 //! A cell for one connection, which is opened when it is needed: [`LazyConnection`].
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
 use futures::FutureExt;
-use redlock_core::NodeError;
+use redlock_core::{NodeError, locked};
 use tokio::{runtime::Handle, sync::watch, task::coop::unconstrained, time::timeout};
 
 use crate::adapter::no_runtime;
@@ -87,7 +87,7 @@ impl<T: Clone> LazyConnection<T> {
         let Ok(runtime) = Handle::try_current() else {
             return ConnectionState::Failed;
         };
-        let cell = self.lock();
+        let cell = locked(&self.0);
         let Some(entry) = cell.as_ref().filter(|entry| !entry.is_abandoned(&runtime)) else {
             return ConnectionState::Empty;
         };
@@ -102,7 +102,7 @@ impl<T: Clone> LazyConnection<T> {
     /// Takes the connection out of the cell if it meets the condition, so that the next caller gets
     /// a new one.
     pub(crate) fn take_if(&self, condition: impl FnOnce(&T) -> bool) -> Option<T> {
-        let mut cell = self.lock();
+        let mut cell = locked(&self.0);
         let connection = match &*cell.as_ref()?.progress.borrow() {
             Progress::Ready(connection) if condition(connection) => connection.clone(),
             _ => return None,
@@ -114,7 +114,7 @@ impl<T: Clone> LazyConnection<T> {
     /// Returns the progress of the current task. If a new task is needed, also returns its side of
     /// the cell.
     fn enter(&self, runtime: &Handle) -> (watch::Receiver<Progress<T>>, Option<Provider<T>>) {
-        let mut cell = self.lock();
+        let mut cell = locked(&self.0);
         let mut is_retry = false;
         if let Some(entry) = cell.as_ref().filter(|entry| !entry.is_abandoned(runtime)) {
             match &*entry.progress.borrow() {
@@ -132,10 +132,6 @@ impl<T: Clone> LazyConnection<T> {
             progress: progress.clone(),
         });
         (progress, Some(Provider(provider)))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Entry<T>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
