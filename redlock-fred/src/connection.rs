@@ -1,7 +1,5 @@
 //! Passes the commands of a node to `fred`: [`FredConnection`].
 
-use std::fmt;
-
 use fred::interfaces::ClientLike;
 use futures::{FutureExt, future};
 use redlock_redis::{ClientError, Command, Connection, Opened, Value};
@@ -9,7 +7,8 @@ use redlock_redis::{ClientError, Command, Connection, Opened, Value};
 use crate::{link::Link, redirection::DirectConnections};
 
 /// A client of `fred`, as a [`FredNode`](crate::FredNode) uses it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("FredConnection")] // omits the settings, which may contain a password
 pub struct FredConnection {
     pub(crate) link: Link,
     /// Only used in a cluster.
@@ -56,12 +55,5 @@ impl Connection for FredConnection {
 
     fn is_closed(&self) -> bool {
         self.link.is_closed()
-    }
-}
-
-/// Omits the settings, which may contain a password.
-impl fmt::Debug for FredConnection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("FredConnection")
     }
 }

@@ -64,7 +64,7 @@ pub(crate) fn label(config: &Config) -> String {
         .server
         .hosts()
         .first()
-        .map(host_and_port)
+        .map(|server| address(config, server).to_string())
         .unwrap_or_default();
     match &config.server {
         ServerConfig::Clustered { .. } => format!("cluster:{first}"),
@@ -177,11 +177,7 @@ impl Connector<FredConnection> for ConfigConnector {
         let ServerConfig::Centralized { server } = &self.config.server else {
             return None;
         };
-        Some(ServerAddress::Host {
-            host: server.host.to_string(),
-            port: server.port,
-            tls: self.config.uses_tls(),
-        })
+        Some(address(&self.config, server))
     }
 
     fn password(&self) -> Option<&str> {
@@ -329,13 +325,12 @@ fn with_tls(_: Config) -> Result<Config, UrlProblem> {
     Err(UrlProblem::NoTls)
 }
 
-fn host_and_port(server: &Server) -> String {
+fn address(config: &Config, server: &Server) -> ServerAddress {
     ServerAddress::Host {
         host: server.host.to_string(),
         port: server.port,
-        tls: false,
+        tls: config.uses_tls(),
     }
-    .to_string()
 }
 
 #[cfg(test)]

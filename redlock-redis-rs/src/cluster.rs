@@ -20,7 +20,7 @@ use redlock_redis::{
 use crate::{
     cluster_sender::ClusterSender,
     connection::{Kind, RedisConnection, client_error},
-    connector::{label, with_keepalive},
+    connector::{label, password, with_keepalive},
     credentials::Provider,
     subscriber::RedisSubscriber,
 };
@@ -178,10 +178,7 @@ impl Connector<RedisConnection> for ClusterConnector {
     }
 
     fn password(&self) -> Option<&str> {
-        self.servers[0]
-            .get_connection_info()
-            .redis_settings()
-            .password()
+        password(&self.servers[0])
     }
 }
 

@@ -1,6 +1,6 @@
 //! A URL with credentials or certificates: [`RedisConfig`].
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use redis::{
     Client, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion,
@@ -33,7 +33,8 @@ use crate::{
 ///     Ok(RedisNode::new(config)?)
 /// }
 /// ```
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("RedisConfig({url:?})")] // shows only the addresses
 #[must_use]
 pub struct RedisConfig {
     url: NodeUrl,
@@ -158,13 +159,6 @@ impl From<NodeUrl> for RedisConfig {
             #[cfg(feature = "tls")]
             certificates: None,
         }
-    }
-}
-
-/// Shows only the addresses.
-impl fmt::Debug for RedisConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("RedisConfig").field(&self.url).finish()
     }
 }
 

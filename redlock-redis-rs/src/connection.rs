@@ -1,7 +1,5 @@
 //! Passes commands to the `redis` crate, and translates the replies: [`RedisConnection`].
 
-use std::fmt;
-
 use futures::FutureExt;
 use redis::{
     Cmd, ErrorKind, RedisError,
@@ -16,7 +14,8 @@ use crate::batch::Batcher;
 use crate::cluster_sender::ClusterSender;
 
 /// A connection of the `redis` crate, as a [`RedisNode`](crate::RedisNode) uses it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("RedisConnection")] // omits the settings, which may contain a password
 pub struct RedisConnection(pub(crate) Kind);
 
 #[derive(Clone)]
@@ -50,13 +49,6 @@ impl Connection for RedisConnection {
             #[cfg(feature = "cluster")]
             Kind::Cluster(_) => false,
         }
-    }
-}
-
-/// Omits the settings, which may contain a password.
-impl fmt::Debug for RedisConnection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RedisConnection")
     }
 }
 

@@ -74,11 +74,13 @@ impl Connector<RedisConnection> for ServerConnector {
     }
 
     fn password(&self) -> Option<&str> {
-        self.client
-            .get_connection_info()
-            .redis_settings()
-            .password()
+        password(&self.client)
     }
+}
+
+/// The password with which a client logs in.
+pub(crate) fn password(client: &Client) -> Option<&str> {
+    client.get_connection_info().redis_settings().password()
 }
 
 /// The address and the database of a client.

@@ -145,10 +145,7 @@ pub struct Opened<C> {
 impl<C> Opened<C> {
     /// A connection whose library does not report when it ends.
     pub fn new(connection: C) -> Self {
-        Self {
-            connection,
-            ended: Box::pin(pending()),
-        }
+        Self::until(Box::pin(pending()), connection)
     }
 
     /// A connection that can be used until `ended` completes.
