@@ -49,8 +49,7 @@ pub struct Lock<G = Guard> {
     pub(crate) client: Arc<Client>,
     resources: Result<ResourceSet, ConfigError>,
     pub(crate) settings: LockSettings,
-    /// `None` means that the retry policy of the `Redlock` applies.
-    pub(crate) retry: Option<Retry>,
+    pub(crate) retry: Retry,
     pub(crate) timeout: Option<Duration>,
     owner: Result<Option<Owner>, ConfigError>,
     /// See [`LockSpec::expected_hold`].
@@ -64,7 +63,7 @@ impl Lock {
             client: Arc::clone(client),
             resources,
             settings: client.settings().lock,
-            retry: None,
+            retry: client.settings().retry,
             timeout: client.settings().timeout,
             owner: Ok(client.owner.clone()),
             expected_hold: Duration::ZERO,
@@ -73,19 +72,13 @@ impl Lock {
     }
 
     /// The same settings for parts of this lock's name. An invalid name remains an error.
-    pub(crate) fn on_parts(self, parts: ResourceSet) -> Self {
-        Self {
-            resources: self.resources.and(Ok(parts)),
-            ..self
-        }
+    pub(crate) fn on_parts(mut self, parts: ResourceSet) -> Self {
+        self.resources = self.resources.and(Ok(parts));
+        self
     }
 
     pub(crate) fn runtime(&self) -> &dyn Runtime {
         &*self.client.nodes.runtime
-    }
-
-    pub(crate) fn configured_ttl(&self) -> Duration {
-        self.settings.ttl()
     }
 
     /// Like [`Redlock::inspect`](crate::Redlock::inspect), for the first resource of this lock.
@@ -182,7 +175,7 @@ impl<G> Lock<G> {
     /// How long to pause between attempts, and how many attempts to make while too few nodes
     /// answer. Default: the [builder's](crate::RedlockBuilder::retry), or [`Retry::default`].
     pub const fn retry(mut self, retry: Retry) -> Self {
-        self.retry = Some(retry);
+        self.retry = retry;
         self
     }
 
@@ -237,14 +230,8 @@ impl<G> Lock<G> {
 
     /// Begins an acquisition: its timeout starts now.
     pub(crate) fn waiter(&self, spec: LockSpec) -> Waiter {
-        let retry = self.retry.unwrap_or(self.client.settings().retry);
-        Waiter::new(
-            &self.client.locks,
-            &self.client.queues,
-            spec,
-            retry,
-            self.timeout,
-        )
+        let Client { locks, queues, .. } = &*self.client;
+        Waiter::new(locks, queues, spec, self.retry, self.timeout)
     }
 }
 

@@ -57,11 +57,9 @@ impl StoredTicket {
 
     /// Makes this the ticket of a holder, which claims each resource on its own. Other clients can
     /// try one resource after another, so that all are never free at once.
-    pub(crate) fn of_holder(self) -> Self {
-        Self {
-            is_of_holder: true,
-            ..self
-        }
+    pub(crate) fn of_holder(mut self) -> Self {
+        self.is_of_holder = true;
+        self
     }
 
     /// Sends a request of an attempt or of its clean-up to a node, and adds the ticket where it is

@@ -167,12 +167,8 @@ impl Report {
     /// How many nodes agreed, how many were needed, and what the others answered. With a single
     /// node, only its answer. If the holder has a name, that replaces the votes.
     fn write_answers(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(holder) = self
-            .holder
-            .as_ref()
-            .filter(|holder| holder.name().is_some())
-        {
-            let mut errors = self.nodes().iter().filter_map(NodeAnswer::error);
+        let mut errors = self.nodes().iter().filter_map(NodeAnswer::error);
+        if let Some(holder) = self.holder().filter(|holder| holder.name().is_some()) {
             write!(f, "held by {holder}")?;
             return errors.try_for_each(|error| write!(f, "; {error}"));
         }
@@ -185,12 +181,7 @@ impl Report {
         let refused = self.responses.refused().difference(not_held);
         parts.extend(list("held by another at", refused));
         parts.extend(list("not held at", not_held));
-        parts.extend(
-            self.nodes()
-                .iter()
-                .filter_map(NodeAnswer::error)
-                .map(ToString::to_string),
-        );
+        parts.extend(errors.map(ToString::to_string));
         parts.extend(list("no answer yet from", self.responses.pending()));
         if self
             .responses

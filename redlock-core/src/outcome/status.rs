@@ -76,10 +76,7 @@ impl Status {
     }
 
     fn count(&self, matches: impl Fn(&KeyState) -> bool) -> usize {
-        let states = self
-            .nodes
-            .iter()
-            .filter_map(|node| node.answer.as_ref().ok());
+        let states = self.nodes.iter().filter_map(|node| node.answer().ok());
         states.filter(|state| matches(state)).count()
     }
 }

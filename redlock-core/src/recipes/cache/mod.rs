@@ -3,7 +3,7 @@
 mod store;
 
 use std::{
-    error, fmt, mem,
+    mem,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -89,29 +89,21 @@ pub struct GetOrCompute<'a> {
 }
 
 /// The error returned when a value could be neither read from the cache nor computed.
-#[derive(Clone, Debug, derive_more::Display)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ComputeError<E> {
     /// The computation failed. The message is that of `{:#}`, in which `anyhow` and `eyre` include
     /// the causes. To reach the `source` of another error, match this variant.
-    #[display("{_0:#}")]
+    // Not a `#[source]`, because `E` need not implement `Error`: the error of `anyhow` does not.
+    #[error("{0:#}")]
     Compute(E),
     /// The lock could not be acquired. [`Error::TimedOut`] means that another client was still
     /// computing.
+    #[error(transparent)]
     Lock(Error),
     /// The cache could not be read.
+    #[error(transparent)]
     Cache(CacheError),
-}
-
-impl<E: fmt::Debug + fmt::Display> error::Error for ComputeError<E> {
-    fn source(&self) -> Option<&(dyn error::Error + 'static)> {
-        match self {
-            // `E` need not implement `Error`: the error of `anyhow` does not.
-            Self::Compute(_) => None,
-            Self::Lock(error) => error.source(),
-            Self::Cache(error) => error.source(),
-        }
-    }
 }
 
 impl GetOrCompute<'_> {

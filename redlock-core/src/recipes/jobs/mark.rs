@@ -147,7 +147,7 @@ impl Mark {
         }
         // The builder has checked its own TTL against the node timeout and the drift. A shorter one
         // may be invalid.
-        let lifetime = lifetime.max(key.configured_ttl());
+        let lifetime = lifetime.max(key.settings.ttl());
         let key = key
             .ttl(lifetime)
             .renewal(Renewal::off())
@@ -157,10 +157,7 @@ impl Mark {
                 "the nodes cannot keep the job's mark for twice the window or period: {error}"
             ))
         })?;
-        let retry = job
-            .retry
-            .unwrap_or(client.settings().retry)
-            .tolerating(window);
+        let retry = job.retry.tolerating(window);
         Ok(Self {
             key,
             candidates,
@@ -245,7 +242,7 @@ impl<'a> MarkWatch<'a> {
     pub(super) fn new(mark: &'a Mark, called: Moment) -> Self {
         Self {
             mark,
-            lifetime: Drift::default().within(mark.key.configured_ttl()),
+            lifetime: Drift::default().within(mark.key.settings.ttl()),
             unmarked_at: called.before(mark.window),
         }
     }

@@ -107,20 +107,16 @@ impl Once {
     /// Marks the job as done even if it returns an error. By default, the next host tries it again.
     ///
     /// An error after the lock was lost never counts.
-    pub fn errors_count_as_done(self) -> Self {
-        Self {
-            errors_count: true,
-            ..self
-        }
+    pub fn errors_count_as_done(mut self) -> Self {
+        self.errors_count = true;
+        self
     }
 
     /// Changes the settings of the lock that is held during the job, such as its
     /// [`ttl`](Lock::ttl), or the [`timeout`](Lock::timeout) of hosts that wait.
-    pub fn configure_lock(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
-        Self {
-            job: settings(self.job),
-            ..self
-        }
+    pub fn configure_lock(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+        self.job = settings(self.job);
+        self
     }
 
     /// Runs the job, unless it is done. Waits while another host is running it. `None` means that
@@ -259,7 +255,7 @@ impl Once {
         job.expected_hold = window;
         let default_ttl = window
             .min(LONGEST_DEFAULT_TTL)
-            .max(job.configured_ttl())
+            .max(job.settings.ttl())
             .min(job.settings.max_hold.unwrap_or(Duration::MAX));
         let ttl = *job.settings.ttl.get_or_insert(default_ttl);
         if let Schedule::Period(period) = self.schedule {
