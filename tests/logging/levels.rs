@@ -393,12 +393,45 @@ fn only_the_debug_level_adds_allocations() {
     assert!(allocations(LevelFilter::DEBUG) > without + ROUNDS);
 }
 
-/// Runs a scenario on three nodes in paused time, and returns its log.
+/// A console at the level `info`, beside a file or an exporter that also takes debug events.
+#[test]
+fn a_layer_with_its_own_filter_misses_no_line() {
+    let console = Lines::default();
+    let subscriber = tracing_subscriber::registry()
+        .with(console.clone().with_filter(LevelFilter::INFO))
+        .with(Lines::default().with_filter(LevelFilter::DEBUG));
+    run(subscriber, async |nodes, redlock| {
+        let log_own_line = || tracing::info!(target: PROGRAM, "a line of the program");
+        let guard = redlock.lock("job").await.unwrap();
+        log_own_line();
+        drop(guard);
+        log_own_line();
+        let guard = redlock.lock("job").await.unwrap();
+        nodes.iter().for_each(|node| node.evict(guard.resource()));
+        guard.lost().await;
+        log_own_line();
+    });
+    let lines = console.0.lock().unwrap();
+    let of_program = count(&lines, "INFO message=a line of the program");
+    assert_eq!(of_program, 3, "{lines:#?}");
+    assert_eq!(count(&lines, "WARN message=lock lost"), 1, "{lines:#?}");
+}
+
+/// [Runs](run) a scenario, and returns its log.
 fn log(level: LevelFilter, scenario: impl AsyncFnOnce(&[MemoryNode], &Redlock)) -> Vec<String> {
     let lines = Lines::default();
     let subscriber = tracing_subscriber::registry()
         .with(lines.clone())
         .with(level);
+    run(subscriber, scenario);
+    lines.0.lock().unwrap().clone()
+}
+
+/// Runs a scenario on three nodes in paused time.
+fn run(
+    subscriber: impl Subscriber + Send + Sync,
+    scenario: impl AsyncFnOnce(&[MemoryNode], &Redlock),
+) {
     tracing::subscriber::with_default(subscriber, || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime
@@ -417,14 +450,13 @@ fn log(level: LevelFilter, scenario: impl AsyncFnOnce(&[MemoryNode], &Redlock)) 
                 scenario(&nodes, &redlock).await;
             });
     });
-    lines.0.lock().unwrap().clone()
 }
 
 fn count(lines: &[String], start: &str) -> usize {
     lines.iter().filter(|line| line.starts_with(start)).count()
 }
 
-/// Records one line for each event of the target `redlocks`.
+/// Records one line for each event of the targets `redlocks` and [`PROGRAM`].
 #[derive(Clone, Default)]
 struct Lines(Arc<Mutex<Vec<String>>>);
 
@@ -434,11 +466,12 @@ impl<S: Subscriber> Layer<S> for Lines {
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
             write!(line, " {field}={value:?}").unwrap();
         });
-        if event.metadata().target() == "redlocks" {
+        if ["redlocks", PROGRAM].contains(&event.metadata().target()) {
             self.0.lock().unwrap().push(line);
         }
     }
 }
 
+const PROGRAM: &str = "program";
 const TTL: Duration = Duration::from_secs(10);
 const ROUNDS: u64 = 1000;
