@@ -277,6 +277,37 @@ async fn after_a_cancelled_computation_the_next_caller_computes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_default_timeout_outlasts_a_takeover_from_a_dead_client() {
+    for (ttl, grace) in [(10, 0), (60, 0), (10, 30)] {
+        let setup = Setup::new();
+        let (ttl, grace) = (ttl * SECOND, grace * SECOND);
+        let redlock = setup.nodes.builder().grace(grace).build().unwrap();
+        setup.nodes.occupy([0, 1, 2], RESOURCE, ttl + grace).await;
+        let get = || {
+            let request = redlock.get_or_compute(&setup.cache, "k", 60 * SECOND);
+            let request = request.configure_lock(|lock| lock.ttl(ttl));
+            request.run(async || setup.compute(8 * SECOND).await)
+        };
+        for result in join_all((0..20).map(|_| get())).await {
+            assert_eq!(value(&result), "1");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_default_timeout_is_twenty_seconds() {
+    let setup = Setup::new();
+    setup.nodes.occupy([0, 1, 2], RESOURCE, 60 * SECOND).await;
+    let redlock = setup.nodes.builder().build().unwrap();
+    let request = redlock.get_or_compute(&setup.cache, "k", SECOND);
+    let error = setup.get(request).await.unwrap_err();
+    let ComputeError::Lock(Error::TimedOut { timeout, .. }) = error else {
+        panic!("{error}");
+    };
+    assert_eq!(timeout, 20 * SECOND);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_timeout_reports_that_another_caller_was_computing() {
     let setup = Setup::new();
     let start = Instant::now();

@@ -59,8 +59,11 @@ impl Redlock {
         let key = key.as_ref();
         let name = Resource::try_new(key).and_then(Resource::unless_reserved);
         let resources = name.map(|name| Part::Compute.of(self.key_prefix(), &name).into());
+        let mut lock = Lock::new(&self.client, resources);
+        // The default depends on the TTL, which can still change.
+        lock.timeout = None;
         GetOrCompute {
-            lock: Lock::new(&self.client, resources).timeout(Duration::from_secs(10)),
+            lock,
             cache,
             key: [self.key_prefix(), key].concat(),
             fresh_for,
@@ -74,7 +77,7 @@ impl Redlock {
 ///
 /// | setting | default |
 /// |---|---|
-/// | [`timeout`](Self::timeout) | 10 s |
+/// | [`timeout`](Self::timeout) | the TTL of the lock, plus its grace period, plus 10 s: 20 s in all |
 /// | [`cache_timeout`](Self::cache_timeout) | 2 s |
 /// | [`configure_lock`](Self::configure_lock) | the settings of the `Redlock` |
 #[derive(Clone, Debug)]
@@ -109,6 +112,9 @@ pub enum ComputeError<E> {
 impl GetOrCompute<'_> {
     /// How long to wait for another client that computes the value. Does not limit the computation
     /// of this call.
+    ///
+    /// If that client dies, its lock stays for the TTL and the grace period. The default gives the
+    /// next client ten more seconds. It does not depend on the timeout of the `Redlock`.
     pub fn timeout(self, timeout: Duration) -> Self {
         self.configure_lock(|lock| lock.timeout(timeout))
     }
@@ -156,7 +162,7 @@ impl GetOrCompute<'_> {
             return Ok(value);
         }
         let guard = select_biased! {
-            guard = self.lock.clone().into_future().fuse() => guard.map_err(ComputeError::Lock)?,
+            guard = self.acquire(&spec).fuse() => guard.map_err(ComputeError::Lock)?,
             value = self.watch(&spec).fuse() => return Ok(value),
         };
         // Another client may have computed the value while this one waited.
@@ -181,6 +187,13 @@ impl GetOrCompute<'_> {
         }
         guard.release().await;
         Ok(value)
+    }
+
+    /// Waits for the lock. By default, the wait outlasts a takeover from a client that has died.
+    async fn acquire(&self, spec: &LockSpec) -> Result<Guard, Error> {
+        let takeover = spec.settings.timing.key_ttl(spec.settings.ttl).get();
+        let timeout = self.lock.timeout.unwrap_or(takeover + TIME_TO_COMPUTE);
+        self.lock.clone().timeout(timeout).await
     }
 
     /// Resolves when another client has stored the value. Tasks of this process notify each
@@ -257,6 +270,9 @@ impl Watchers {
         drop(signal);
     }
 }
+
+/// How long callers wait by default for a computation that begins after a takeover.
+const TIME_TO_COMPUTE: Duration = Duration::from_secs(10);
 
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
