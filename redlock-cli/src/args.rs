@@ -191,9 +191,10 @@ pub(crate) struct Extend {
 /// time of --grace. They are then stopped in the same way, before the lock is released.
 /// If `redlock` itself is killed, the group gets SIGKILL at once.
 ///
-/// On Linux, the same applies to descendants in other process groups, such as `timeout`. Those in
-/// other sessions, as with `su -c`, get no forwarded signals. They are stopped too, except a daemon
-/// that has left its parent. If `redlock` is killed, orphans in other groups can survive.
+/// On Linux, descendants in other process groups and sessions are stopped too, such as those of
+/// `timeout` and `su -c`. The exception is a daemon that has left its parent. Of the signals that
+/// are passed on, other groups get only TSTP and CONT, and other sessions get none. If `redlock` is
+/// killed, orphans in other groups can survive.
 ///
 /// The command gets these environment variables: REDLOCK_RESOURCE, the name of the lock;
 /// REDLOCK_TOKEN; REDLOCK_DEADLINE, when the lock ends if it is not renewed, as it was at the

@@ -89,7 +89,8 @@ struct RunCommand<'a> {
     grace: Duration,
     notices: &'a Notices,
     signals: Signals,
-    /// The last signal to stop that was forwarded to the command.
+    /// The last signal to stop that was forwarded to the command. SIGHUP replaces no other one,
+    /// because it may only mean "reload".
     stop_signal: Option<i32>,
 }
 
@@ -197,7 +198,9 @@ impl RunCommand<'_> {
         };
         let mut loss = self.supervise(&guard, &mut group).await;
         let has_exited = matches!(group.status, Some(Exit::Code(_)));
-        if has_exited && loss.is_none() && self.stop_signal.is_none() && group.is_alive() {
+        // A command that has reloaded its settings after SIGHUP can still come to a normal end.
+        let was_stopped = self.stop_signal.is_some_and(|signal| signal != HANGUP);
+        if has_exited && loss.is_none() && !was_stopped && group.is_alive() {
             loss = self.supervise_rest(&guard, &mut group).await;
         }
         let is_alive = group.is_alive();
@@ -293,7 +296,9 @@ impl RunCommand<'_> {
                 biased;
                 reason = guard.lost() => return Some(reason),
                 signal = self.signals.next() => {
-                    if STOP_SIGNALS.map(Signal::as_raw).contains(&signal) {
+                    if signal == HANGUP {
+                        self.stop_signal.get_or_insert(signal);
+                    } else if STOP_SIGNALS.map(Signal::as_raw).contains(&signal) {
                         self.stop_signal = Some(signal);
                     }
                     group.forward(signal);
@@ -417,6 +422,8 @@ fn kill_margin(grace: Duration) -> Duration {
 const LOST: ExitCode = ExitCode(76);
 const CANNOT_START: ExitCode = ExitCode(126);
 const NO_SUCH_COMMAND: ExitCode = ExitCode(127);
+
+const HANGUP: i32 = Signal::HUP.as_raw();
 
 /// Signals for the command, besides [`Signals::terminating`].
 const OTHER_FORWARDED: [Signal; 6] = [

@@ -39,8 +39,8 @@ use crate::args::Run;
 /// is killed.
 ///
 /// On Linux, this includes the descendants in other groups, such as the one that `timeout` starts.
-/// From the first signal to stop, it also includes other sessions, except those of daemons. They
-/// are stopped with the rest, but get no forwarded signals.
+/// From the first signal to stop, it also includes other sessions, except those of daemons. Both
+/// are stopped with the rest, but [forwarded](Self::forward) signals are for the command's group.
 #[derive(Debug)]
 pub(super) struct ProcessGroup {
     /// The group ID, which is also the command's process ID. On Linux, the command is reaped last,
@@ -73,6 +73,7 @@ pub(super) enum Exit {
 /// Which processes of the command get a signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Scope {
+    OwnGroup,
     ThisSession,
     AllSessions,
 }
@@ -152,8 +153,11 @@ impl ProcessGroup {
         }
     }
 
-    /// Sends a signal to the processes of the command in this session. A worker may run its task in
-    /// another session, in order to finish it after the signal.
+    /// Sends a signal to the command's own group. A worker may run its task in another group, in
+    /// order to finish it after the signal.
+    ///
+    /// SIGTSTP and SIGCONT also reach the other groups of this session, as Ctrl-Z must suspend all
+    /// work before it suspends the renewals.
     pub(super) fn forward(&mut self, number: i32) {
         let Some(signal) = Signal::from_named_raw(number) else {
             return;
@@ -164,7 +168,11 @@ impl ProcessGroup {
             terminal.offer();
         }
         self.has_forwarded_interrupt |= signal == Signal::INT;
-        self.signal(signal, Scope::ThisSession);
+        let scope = match signal {
+            Signal::TSTP | Signal::CONT => Scope::ThisSession,
+            _ => Scope::OwnGroup,
+        };
+        self.signal(signal, scope);
     }
 
     /// Waits for the processes that an ended command has left, at most until the deadline.
@@ -354,12 +362,13 @@ impl ProcessGroup {
         // This fails if the processes have ended since the last check.
         let _ = kill_process_group(self.id, signal);
         #[cfg(target_os = "linux")]
-        for process in found.in_other_groups {
-            process.signal(signal);
-        }
-        #[cfg(target_os = "linux")]
-        if scope == Scope::AllSessions {
-            for process in found.in_other_sessions {
+        {
+            let others = match scope {
+                Scope::OwnGroup => Vec::new(),
+                Scope::ThisSession => found.in_other_groups,
+                Scope::AllSessions => [found.in_other_groups, found.in_other_sessions].concat(),
+            };
+            for process in others {
                 process.signal(signal);
             }
         }

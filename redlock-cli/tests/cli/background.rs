@@ -44,6 +44,28 @@ fn the_lock_is_held_until_a_filter_has_written_the_end_of_the_log() {
 }
 
 #[test]
+fn the_end_of_the_log_is_written_after_an_earlier_sighup() {
+    let cli = TestCli::start();
+    let script = after_signals(&["HUP"]);
+    let (mut running, input, _) = start(&cli, &script, 0);
+    drop(input);
+    assert_eq!(running.next_line(), "last line");
+    assert_eq!(running.wait().0, Some(0));
+}
+
+/// systemd sends both signals with `SendSIGHUP=yes`.
+#[test]
+fn there_is_no_wait_after_sigterm_although_sighup_follows() {
+    let cli = TestCli::start();
+    let script = after_signals(&["TERM", "HUP"]);
+    let mut command = cli.with_default_timeout(&["run", "a", "--ttl=306s", GRACE]);
+    command.args(["--", "bash", "-c", &script, "0"]);
+    let (reader, _input) = pipe().unwrap();
+    let mut running = RunningCommand::start(command.env("FILTER", FILTER).stdin(reader));
+    assert_eq!(running.wait().0, Some(0));
+}
+
+#[test]
 fn a_signal_to_stop_ends_the_wait_and_the_job_is_done() {
     let cli = TestCli::start();
     let (mut running, _input, _) = start(&cli, SCRIPT, 0);
@@ -89,6 +111,16 @@ fn the_session_of_a_background_process_ends_if_redlock_is_killed_during_the_wait
     wait_until("the worker has ended", || {
         matches!(state(worker), None | Some('Z' | 'X'))
     });
+}
+
+/// [`SCRIPT`], after it has sent each of these signals to `redlock` and has received it back.
+fn after_signals(names: &[&str]) -> String {
+    let round_trip = |name| {
+        format!(
+            "seen=; trap seen=1 {name}; kill -{name} $PPID; until [ $seen ]; do sleep 0.01; done; "
+        )
+    };
+    names.iter().map(round_trip).collect::<String>() + SCRIPT
 }
 
 /// Runs a script until `redlock` waits for the filter. Returns the filter's input and id, too.

@@ -99,48 +99,71 @@ fn all_groups_end_if_redlock_is_killed_after_sigterm() {
 }
 
 #[test]
-fn a_task_in_another_session_can_finish_after_a_forwarded_signal() {
-    let cli = TestCli::start();
-    let (mut running, mut input, _) = start_shielded_task(&cli);
-    writeln!(input, "end").unwrap();
-    assert_eq!(running.next_line(), "finished");
-    assert_eq!(running.wait().0, Some(0));
+fn a_shielded_task_can_finish_after_a_forwarded_signal() {
+    for shield in SHIELDS {
+        let cli = TestCli::start();
+        let (mut running, mut input, _) = start_shielded_task(&cli, shield);
+        writeln!(input, "end").unwrap();
+        assert_eq!(running.next_line(), "finished", "{shield}");
+        assert_eq!(running.wait().0, Some(0), "{shield}");
+    }
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_task_in_another_session_is_stopped_after_a_forwarded_signal_and_a_loss() {
-    let cli = TestCli::start();
-    let (mut running, _input, task) = start_shielded_task(&cli);
-    for server in cli.servers.iter() {
-        server.cmd::<()>(&["SET", "a", "another"]).unwrap();
+fn a_shielded_task_is_stopped_after_a_forwarded_signal_and_a_loss() {
+    for shield in SHIELDS {
+        let cli = TestCli::start();
+        let (mut running, _input, task) = start_shielded_task(&cli, shield);
+        for server in cli.servers.iter() {
+            server.cmd::<()>(&["SET", "a", "another"]).unwrap();
+        }
+        assert_eq!(running.wait().0, Some(76), "{shield}");
+        assert!(matches!(state(task), None | Some('Z' | 'X')), "{shield}");
     }
-    assert_eq!(running.wait().0, Some(76));
-    assert!(matches!(state(task), None | Some('Z' | 'X')));
 }
 
 #[test]
-fn a_task_in_another_session_ends_if_redlock_is_killed_after_a_forwarded_signal() {
-    let cli = TestCli::start();
-    let (running, _input, task) = start_shielded_task(&cli);
-    running.signal(Signal::KILL);
-    wait_until("the task has ended", || {
-        matches!(state(task), None | Some('Z' | 'X'))
-    });
+fn a_shielded_task_ends_if_redlock_is_killed_after_a_forwarded_signal() {
+    for shield in SHIELDS {
+        let cli = TestCli::start();
+        let (running, _input, task) = start_shielded_task(&cli, shield);
+        running.signal(Signal::KILL);
+        wait_until("the task has ended", || {
+            matches!(state(task), None | Some('Z' | 'X'))
+        });
+    }
 }
 
-/// Starts a worker and sends it signals, after which it still waits for its task. The task has its
-/// own session, and finishes after a line of input. Returns that input and the task's id, too.
-fn start_shielded_task(cli: &TestCli) -> (RunningCommand, PipeWriter, Pid) {
+#[test]
+fn a_task_in_another_group_is_suspended_and_continued_with_the_command() {
+    let cli = TestCli::start();
+    let (running, _input, task) = start_shielded_task(&cli, OWN_GROUP);
+    running.signal(Signal::TSTP);
+    wait_until("the task is suspended", || state(task) == Some('T'));
+    running.signal(Signal::CONT);
+    wait_until("the task continues", || state(task) == Some('S'));
+}
+
+/// Programs that run their arguments in another session, or in another group of this session.
+const SHIELDS: [&str; 2] = ["setsid", OWN_GROUP];
+const OWN_GROUP: &str = "timeout 100";
+
+/// Starts a worker and sends it signals, after which it still waits for its task. The task runs
+/// behind one of the [`SHIELDS`], and finishes after a line of input. Returns that input and the
+/// task's id, too.
+fn start_shielded_task(cli: &TestCli, shield: &str) -> (RunningCommand, PipeWriter, Pid) {
     let worker = r#"
         for name in TERM USR1 WINCH; do trap "echo $name" $name; done
         exec 3<&0
-        setsid sh -c 'echo $$; read end; echo finished' <&3 &
+        $0 sh -c 'echo $$; read end; echo finished' <&3 &
         while kill -0 $!; do wait $!; done
         exit 0"#;
     let (reader, input) = pipe().unwrap();
     let mut command = cli.with_default_timeout(&["run", "a", "--ttl=12s", "--wait=30s"]);
-    command.args(["--", "sh", "-c", worker]).stdin(reader);
+    command
+        .args(["--", "sh", "-c", worker, shield])
+        .stdin(reader);
     let mut running = RunningCommand::start(&mut command);
     let task = Pid::from_raw(running.next_line().parse().unwrap()).unwrap();
     // The last signal shows that the others have been sent to all their receivers.
