@@ -46,6 +46,13 @@ jobs:
         with:
           tool: cargo-audit
       - run: cargo audit
+      - run: scripts/dependencies
+      # In the folder of such a program, the exemption in our .cargo/audit.toml does not apply.
+      - name: Audit new programs for Redis and PostgreSQL
+        run: |
+          for program in target/new-programs/{default,cluster*,sentinel,redis*,postgres*}; do
+            (cd "$program" && cargo audit --no-fetch)
+          done
 
   oldest-rust:
     runs-on: ubuntu-latest

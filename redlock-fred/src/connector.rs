@@ -29,7 +29,7 @@ impl FromUrl for FredConnection {
         match url {
             NodeUrl::Server(url) => server_connector(url),
             NodeUrl::Cluster(urls) if cfg!(feature = "cluster") => cluster_connector(urls),
-            NodeUrl::Cluster(_) => Err(UrlProblem::NoCluster.into()),
+            NodeUrl::Cluster(_) => Err(UrlProblem::NoCluster("fred-cluster").into()),
             #[cfg(feature = "sentinel")]
             NodeUrl::Sentinel(url) => {
                 let sentinels =
@@ -37,7 +37,7 @@ impl FromUrl for FredConnection {
                 Ok(Arc::new(sentinels))
             }
             #[cfg(not(feature = "sentinel"))]
-            NodeUrl::Sentinel(_) => Err(UrlProblem::NoSentinel.into()),
+            NodeUrl::Sentinel(_) => Err(UrlProblem::NoSentinel("fred-sentinel").into()),
         }
     }
 }
@@ -268,7 +268,7 @@ fn check_config(config: &Config) -> Result<(), ConfigError> {
         ServerConfig::Sentinel { .. } => {
             return fail(
                 "server",
-                "names sentinels, which need the feature `sentinel`",
+                "names sentinels, which need the feature `fred-sentinel`",
             );
         }
         #[cfg(feature = "sentinel")]
@@ -310,7 +310,7 @@ fn with_tls(config: Config) -> Result<Config, UrlProblem> {
     if cfg!(all(feature = "tls-ring", feature = "tls-aws-lc"))
         && rustls::crypto::CryptoProvider::get_default().is_none()
     {
-        return Err(UrlProblem::NoCryptoProvider);
+        return Err(UrlProblem::NoCryptoProvider("fred"));
     }
     let connector =
         fred::types::config::TlsConnector::default_rustls().map_err(|_| UrlProblem::NoTrust)?;
@@ -322,7 +322,7 @@ fn with_tls(config: Config) -> Result<Config, UrlProblem> {
 
 #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc")))]
 fn with_tls(_: Config) -> Result<Config, UrlProblem> {
-    Err(UrlProblem::NoTls)
+    Err(UrlProblem::NoTls("fred"))
 }
 
 fn address(config: &Config, server: &Server) -> ServerAddress {

@@ -62,4 +62,4 @@ const INVALID_VALUE: &str = "has an invalid value: `ssl-mode` takes disabled, pr
     verify_ca or verify_identity, and all text must be UTF-8";
 const OPTIONAL_TLS: &str =
     "allows plain text despite its certificates: add `ssl-mode=verify_identity`";
-const NO_TLS: &str = "demands TLS: enable the feature `tls-ring` or `tls-aws-lc`";
+const NO_TLS: &str = "demands TLS: enable the feature `mysql-tls-ring` or `mysql-tls-aws-lc`";

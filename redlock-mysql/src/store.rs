@@ -31,7 +31,8 @@ impl MySqlStore {
     /// # Errors
     ///
     /// [`Error::Config`] if the URL is invalid, has a parameter that sqlx does not know, or demands TLS
-    /// without the feature `tls-ring` or `tls-aws-lc`. The message does not contain the URL.
+    /// without the feature `mysql-tls-ring` or `mysql-tls-aws-lc` of `redlocks`. The message does not
+    /// contain the URL.
     pub fn open(url: impl AsRef<str>) -> Result<Self, Error> {
         let (options, table) = options::parse(url.as_ref())?;
         let server = match options.get_socket() {

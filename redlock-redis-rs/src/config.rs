@@ -84,7 +84,7 @@ impl RedisConfig {
             #[cfg(feature = "cluster")]
             NodeUrl::Cluster(urls) => self.cluster(urls)?,
             #[cfg(not(feature = "cluster"))]
-            NodeUrl::Cluster(_) => return Err(UrlProblem::NoCluster.into()),
+            NodeUrl::Cluster(_) => return Err(UrlProblem::NoCluster("cluster").into()),
             #[cfg(feature = "sentinel")]
             NodeUrl::Sentinel(url) => {
                 let sentinel = Self {
@@ -99,7 +99,7 @@ impl RedisConfig {
                 )?)
             }
             #[cfg(not(feature = "sentinel"))]
-            NodeUrl::Sentinel(_) => return Err(UrlProblem::NoSentinel.into()),
+            NodeUrl::Sentinel(_) => return Err(UrlProblem::NoSentinel("sentinel").into()),
         };
         if self.provider.is_some() {
             return Ok(Arc::new(ChangingLogin::new(connector)));
@@ -208,11 +208,11 @@ fn check_tls() -> Result<(), UrlProblem> {
     if has_one_feature || rustls::crypto::CryptoProvider::get_default().is_some() {
         Ok(())
     } else {
-        Err(UrlProblem::NoCryptoProvider)
+        Err(UrlProblem::NoCryptoProvider("redis"))
     }
 }
 
 #[cfg(not(feature = "tls"))]
 const fn check_tls() -> Result<(), UrlProblem> {
-    Err(UrlProblem::NoTls)
+    Err(UrlProblem::NoTls("redis"))
 }

@@ -136,7 +136,7 @@ impl ServerSettings {
         } else if is_direct && !is_required {
             "sslnegotiation=direct needs TLS: add sslmode=verify-full"
         } else if is_required && !cfg!(feature = "tls") {
-            "this sslmode needs TLS: enable the feature `tls-ring` or `tls-aws-lc`"
+            "this sslmode needs TLS: enable the feature `postgres-tls-ring` or `postgres-tls-aws-lc`"
         } else {
             return Server::new(Endpoint::all(&self.config, &self.passwords)?, &self.tls);
         };

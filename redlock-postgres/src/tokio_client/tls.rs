@@ -171,8 +171,8 @@ fn provider() -> Result<Arc<CryptoProvider>, ConfigError> {
     match built_in.first() {
         Some(provider) => Ok(Arc::new(provider())),
         None => Err(ConfigError::new(
-            "TLS needs a crypto provider: enable the feature `tls-ring` or `tls-aws-lc`, or call \
-             `CryptoProvider::install_default` first",
+            "TLS needs a crypto provider: enable the feature `postgres-tls-ring` or \
+             `postgres-tls-aws-lc`, or call `CryptoProvider::install_default` first",
         )),
     }
 }

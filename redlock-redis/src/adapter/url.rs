@@ -235,16 +235,18 @@ pub enum UrlProblem {
         "does not start with redis://, rediss://, redis-cluster://, redis-sentinel:// or unix://"
     )]
     Scheme,
-    /// The URL requires TLS, but no feature for it is enabled.
-    #[error("asks for TLS, which needs the feature `tls-ring` or `tls-aws-lc`")]
-    NoTls,
-    /// The URL requires TLS, but rustls has no crypto provider, or could choose between two.
+    /// The URL requires TLS, but no feature for it is enabled. The names of the adapter's features
+    /// begin with this text.
+    #[error("asks for TLS, which needs the feature `{0}-tls-ring` or `{0}-tls-aws-lc`")]
+    NoTls(&'static str),
+    /// The URL requires TLS, but rustls has no crypto provider, or could choose between two. The
+    /// names of the adapter's features begin with this text.
     #[error(
         "asks for TLS, but rustls has no crypto provider: enable exactly one of the features \
-         `tls-ring` and `tls-aws-lc`, or call rustls::crypto::CryptoProvider::install_default \
-         first"
+         `{0}-tls-ring` and `{0}-tls-aws-lc`, or call \
+         rustls::crypto::CryptoProvider::install_default first"
     )]
-    NoCryptoProvider,
+    NoCryptoProvider(&'static str),
     /// There are certificates, but the URL does not ask for TLS.
     #[error(
         "does not ask for TLS, although there are certificates: begin it with rediss instead of \
@@ -254,12 +256,12 @@ pub enum UrlProblem {
     /// A certificate or a private key cannot be read.
     #[error("has a certificate or a private key that is not valid PEM")]
     Certificates,
-    /// The URL is that of sentinels, but the `sentinel` feature is not enabled.
-    #[error("is that of sentinels, which need the feature `sentinel`")]
-    NoSentinel,
-    /// The URL is that of a cluster, but the `cluster` feature is not enabled.
-    #[error("is that of a cluster, which needs the feature `cluster`")]
-    NoCluster,
+    /// The URL is that of sentinels, but this feature is not enabled.
+    #[error("is that of sentinels, which need the feature `{0}`")]
+    NoSentinel(&'static str),
+    /// The URL is that of a cluster, but this feature is not enabled.
+    #[error("is that of a cluster, which needs the feature `{0}`")]
+    NoCluster(&'static str),
     /// The trusted certificates of this machine cannot be read.
     #[error("asks for TLS, but the trusted certificates of this machine cannot be read")]
     NoTrust,

@@ -1,5 +1,6 @@
 //! Checks that redlocks neither chooses a crypto provider for a program, nor gets in the way of its
-//! own.
+//! own. Unlike the other tests, this program lacks most features, so it also checks the errors that
+//! name them.
 
 use std::{env, error::Error, process::Command, time::Duration};
 
@@ -13,6 +14,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         return run_with_server();
     };
 
+    check_missing_features();
     redlocks::open("redis://127.0.0.1")?;
     let opened = RedisNode::open(&url);
     assert!(
@@ -23,7 +25,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     #[cfg(feature = "installed")]
     {
         let error = opened.expect_err("there is no provider").to_string();
-        assert!(error.contains("`tls-ring` and `tls-aws-lc`"), "{error}");
+        let features = "`redis-tls-ring` and `redis-tls-aws-lc`";
+        assert!(error.contains(features), "{error}");
         #[allow(deprecated, reason = "ring builds faster")]
         rustls::crypto::ring::default_provider()
             .install_default()
@@ -36,9 +39,26 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let _ = ClientConfig::builder();
 
     lock(RedisNode::open(&url)?).await?;
-    #[cfg(not(feature = "installed"))]
+    #[cfg(feature = "fred")]
     lock(redlocks::fred::FredNode::open(&url)?).await?;
     Ok(())
+}
+
+fn check_missing_features() {
+    for (url, end) in [
+        ("postgress://db/shop", "redis://, rediss:// or unix://"),
+        ("postgres://db/shop", "the feature `postgres`: enable it"),
+        ("mysql://db/shop", "the feature `mysql`: enable it"),
+        ("redis-cluster://cache", "the feature `cluster`"),
+    ] {
+        let error = redlocks::open(url).expect_err(url).to_string();
+        assert!(error.ends_with(end), "{error}");
+    }
+    #[cfg(feature = "fred")]
+    {
+        let error = redlocks::fred::FredNode::open("redis-cluster://cache").expect_err("a cluster");
+        assert!(error.to_string().ends_with("`fred-cluster`"), "{error}");
+    }
 }
 
 /// Starts a server, and runs this program again with its URL and its certificate.
