@@ -1,6 +1,10 @@
 //! Creates a `Redlock` from URLs, and chooses the kind of each node by its scheme.
 
+mod store_kind;
+
 use redlock_core::{ConfigError, Error, Redlock, RedlockBuilder};
+
+pub use self::store_kind::StoreKind;
 
 /// Creates a [`Redlock`] for one or several independent servers, with the default settings.
 ///
@@ -42,11 +46,11 @@ pub fn open<Kind>(urls: impl IntoUrls<Kind>) -> Result<Redlock, Error> {
 pub fn builder<Kind>(urls: impl IntoUrls<Kind>) -> Result<RedlockBuilder, Error> {
     let mut builder = Redlock::builder();
     for (index, url) in urls.into_urls().iter().enumerate() {
-        let at_index = |error| ConfigError::new(format!("node {}: {error}", index + 1));
-        builder = match url.split_once("://") {
-            Some(("postgres" | "postgresql", _)) => add_postgres(builder, url).map_err(at_index)?,
-            Some(("mysql" | "mariadb", _)) => add_mysql(builder, url).map_err(at_index)?,
-            _ => add_redis(builder, url, index)?,
+        let at_index = |error: Error| ConfigError::new(format!("node {}: {error}", index + 1));
+        builder = match StoreKind::of(url).map_err(|error| at_index(error.into()))? {
+            StoreKind::Redis => add_redis(builder, url, index)?,
+            StoreKind::Postgres => add_postgres(builder, url).map_err(at_index)?,
+            StoreKind::MySql => add_mysql(builder, url).map_err(at_index)?,
         };
     }
     Ok(builder)
@@ -117,9 +121,7 @@ fn add_redis(builder: RedlockBuilder, url: &str, index: usize) -> Result<Redlock
 #[cfg(not(any(feature = "fred", feature = "redis-rs")))]
 fn add_redis(_: RedlockBuilder, _: &str, index: usize) -> Result<RedlockBuilder, Error> {
     let number = index + 1;
-    let message = format!(
-        "node {number} has no URL of a database: for Redis, enable the feature `redis-rs` or `fred`"
-    );
+    let message = format!("node {number}: a Redis URL needs the feature `redis-rs`: enable it");
     Err(ConfigError::new(message).into())
 }
 

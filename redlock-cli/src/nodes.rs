@@ -3,7 +3,7 @@
 use std::{env, fmt::Display, fs, path::Path, time::Duration};
 
 use redlocks::{
-    IntoUrls, Redlock, RedlockBuilder,
+    IntoUrls, Redlock, RedlockBuilder, StoreKind,
     adapter::NodeUrl,
     mysql::MySqlStore,
     node::Ttl,
@@ -29,16 +29,14 @@ pub(crate) fn configs(common: &Common) -> Result<Vec<NodeConfig>, Outcome> {
     let certificates = certificates(common)?;
     let mut configs = Vec::new();
     for (index, url) in urls(common)?.iter().enumerate() {
-        let config = match url.split_once("://") {
-            Some(("postgres" | "postgresql", _)) => {
-                postgres_config(url, index, certificates.clone())?
-            }
-            Some(("mysql" | "mariadb", _)) => {
+        let config = match StoreKind::of(url).map_err(|error| invalid_node(index, error))? {
+            StoreKind::Redis => redis_config(url, index, certificates.clone())?,
+            StoreKind::Postgres => postgres_config(url, index, certificates.clone())?,
+            StoreKind::MySql => {
                 let store =
                     mysql::store(common, url).map_err(|error| invalid_node(index, error))?;
                 NodeConfig::MySql(store)
             }
-            _ => redis_config(url, index, certificates.clone())?,
         };
         configs.push(config);
     }

@@ -49,6 +49,31 @@ fn an_invalid_url_is_rejected_and_the_error_contains_no_password() {
 }
 
 #[test]
+fn a_mistyped_scheme_gets_a_list_of_the_known_ones() {
+    for url in [
+        "postgress://app:secret@db/shop",
+        "redis-clusters://:secret@a",
+        "app:secret://@db",
+        "secret",
+    ] {
+        let error = redlocks::open(["redis://a", url]).unwrap_err().to_string();
+        let start = "node 2: the URL has no known scheme: begin it with redis://, rediss://, ";
+        assert!(error.starts_with(start), "{error}");
+        assert!(error.ends_with(", postgres:// or mysql://"), "{error}");
+        assert!(!error.contains("secret"), "{error}");
+    }
+}
+
+#[test]
+fn the_synonyms_of_each_scheme_are_accepted() {
+    assert_nodes!(1: "REDIS://a", "valkey://a", "valkeys://a", "valkey-cluster://a");
+    assert_nodes!(1: "rediss-sentinel://a?sentinelServiceName=main");
+    assert_nodes!(1: "postgresql://app@a/shop", "mariadb://app@a/shop");
+    #[cfg(unix)]
+    assert_nodes!(1: "unix:///a", "redis+unix:///a", "valkey+unix:///a");
+}
+
+#[test]
 fn a_string_can_have_several_urls() {
     assert_nodes!(3: "redis://a redis://b,postgres://app@c,d/shop");
 }

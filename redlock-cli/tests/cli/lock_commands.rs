@@ -314,6 +314,17 @@ fn node_urls_that_are_not_utf8_are_reported() {
 }
 
 #[test]
+fn a_mistyped_scheme_gets_the_same_answer_as_in_a_program() {
+    let url = "postgress://app:secret@db/shop";
+    let expected = redlocks::open(url).unwrap_err().to_string();
+    assert!(expected.contains("postgres://"), "{expected}");
+    let output = redlock(&["status", "a", "--node", url]).output().unwrap();
+    let output = CommandOutput::new(output);
+    assert_eq!(output.code, Some(2), "{output:?}");
+    assert!(output.stderr.contains(&expected), "{output:?}");
+}
+
+#[test]
 fn passwords_are_never_printed() {
     let cli = TestCli::start();
     let url = format!("redis://:secret@127.0.0.1:{}", cli.servers[0].port());

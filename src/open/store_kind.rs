@@ -1,0 +1,80 @@
+//! The kind of store that the scheme of a URL selects: [`StoreKind`].
+
+use redlock_core::ConfigError;
+
+/// A kind of store that has URLs. Public only for the `redlock` command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum StoreKind {
+    /// Redis or Valkey.
+    Redis,
+    /// PostgreSQL.
+    Postgres,
+    /// MySQL or MariaDB.
+    MySql,
+}
+
+impl StoreKind {
+    /// Returns the kind of store for a URL, even if its feature is not enabled.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError`] if the scheme is unknown. The message lists the schemes of this build. It
+    /// does not show the wrong one, which could be a part of a password.
+    pub fn of(url: &str) -> Result<Self, ConfigError> {
+        let (scheme, _) = url.split_once("://").unwrap_or_default();
+        match scheme {
+            "postgres" | "postgresql" => Ok(Self::Postgres),
+            "mysql" | "mariadb" => Ok(Self::MySql),
+            _ if is_redis(&scheme.to_ascii_lowercase()) => Ok(Self::Redis),
+            _ => Err(ConfigError::new(format!(
+                "the URL has no known scheme: begin it with {}",
+                enabled_schemes()
+            ))),
+        }
+    }
+}
+
+fn is_redis(scheme: &str) -> bool {
+    let is_host = |scheme| matches!(scheme, "redis" | "rediss" | "valkey" | "valkeys");
+    match scheme.split_once('-') {
+        Some((host, topology)) => is_host(host) && matches!(topology, "cluster" | "sentinel"),
+        None => is_host(scheme) || matches!(scheme, "unix" | "redis+unix" | "valkey+unix"),
+    }
+}
+
+/// Lists the schemes that [`open`](crate::open) accepts, without their synonyms.
+fn enabled_schemes() -> String {
+    let has_redis = cfg!(any(feature = "redis-rs", feature = "fred"));
+    // With both clients, URLs use the `redis` crate.
+    let (has_tls, has_cluster, has_sentinel) = if cfg!(feature = "redis-rs") {
+        (
+            cfg!(feature = "redis-tls"),
+            cfg!(feature = "cluster"),
+            cfg!(feature = "sentinel"),
+        )
+    } else {
+        (
+            cfg!(any(feature = "fred-tls-ring", feature = "fred-tls-aws-lc")),
+            cfg!(feature = "fred-cluster"),
+            cfg!(feature = "fred-sentinel"),
+        )
+    };
+    let schemes = [
+        ("redis://", has_redis),
+        ("rediss://", has_tls),
+        ("redis-cluster://", has_cluster),
+        ("redis-sentinel://", has_sentinel),
+        ("unix://", has_redis && cfg!(unix)),
+        ("postgres://", cfg!(feature = "postgres")),
+        ("mysql://", cfg!(feature = "mysql")),
+    ];
+    let enabled: Vec<_> = schemes
+        .into_iter()
+        .filter_map(|(scheme, is_enabled)| is_enabled.then_some(scheme))
+        .collect();
+    match enabled.as_slice() {
+        [others @ .., last] if !others.is_empty() => format!("{} or {last}", others.join(", ")),
+        _ => enabled.concat(),
+    }
+}
