@@ -116,7 +116,7 @@ impl Store {
         now: ServerTime,
     ) -> impl Iterator<Item = (&Resource, &Token, ServerTime)> {
         self.entries.iter().filter_map(move |(resource, entry)| {
-            let key = entry.state.lock.key.as_ref()?;
+            let key = entry.state.lock.hold.as_ref()?;
             let end = end(key.until);
             (now < end).then_some((resource, &key.value, end))
         })
@@ -124,7 +124,7 @@ impl Store {
 
     /// When the key with this resource and token expires. `None` if there is no such key.
     pub(crate) fn end(&self, resource: &Resource, token: &Token) -> Option<ServerTime> {
-        let key = self.entries.get(resource)?.state.lock.key.as_ref()?;
+        let key = self.entries.get(resource)?.state.lock.hold.as_ref()?;
         (key.value == *token).then(|| end(key.until))
     }
 

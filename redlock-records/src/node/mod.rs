@@ -37,13 +37,13 @@ use crate::{
 /// blocked, and released after it has ended.
 ///
 /// While it is used for locks, the node deletes old records every ten seconds. A fence counter stays
-/// for a week. Tokens grow as long as no client pauses for longer than that within an acquire.
+/// for a week. Fencing tokens grow as long as no client pauses for longer than that within an acquire.
 ///
 /// # Cancel safety
 ///
 /// A request that has begun runs to its end, and later ones about the same resource wait for it. But
 /// if the store does not answer a swap within five seconds, it may still execute it after the release.
-/// That key then stays for its TTL.
+/// That lock then stays for its TTL.
 #[derive(Clone, derive_more::Debug)]
 #[debug("RecordNode({})", self.label())]
 pub struct RecordNode(Arc<Inner>);

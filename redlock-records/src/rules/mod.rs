@@ -53,13 +53,13 @@ pub fn execute(
     })
 }
 
-/// Sets the keys of all resources, or of none. A key that the token already has keeps its expiry.
+/// Takes all resources, or none. One that the token already holds keeps its expiry.
 fn acquire(states: &mut [State], request: &Request, ttl: Ttl, now: StoreTime) -> Reply {
     let refusal = |state: &State| state.refusal(&request.token, request.ticket, now);
     let Some(vote) = states.iter().find_map(refusal) else {
-        for state in states.iter_mut().filter(|state| state.lock.key.is_none()) {
-            let key = Expiring::new(request.token.clone(), expiry(ttl, now));
-            state.grant(key, request.ticket, now);
+        for state in states.iter_mut().filter(|state| state.lock.hold.is_none()) {
+            let hold = Expiring::new(request.token.clone(), expiry(ttl, now));
+            state.grant(hold, request.ticket, now);
         }
         return Vote::granted().into();
     };
@@ -88,7 +88,7 @@ fn acquire(states: &mut [State], request: &Request, ttl: Ttl, now: StoreTime) ->
     reply
 }
 
-/// Also increments the counter if it sets the key.
+/// Also increments the counter if it takes the resource.
 ///
 /// The counter follows the clock, because it can be missing, or out of date after a failover.
 fn acquire_fenced(
@@ -121,25 +121,25 @@ fn raise_fence(state: &mut State, token: &Token, fence: Fence, now: StoreTime) -
     Vote::granted().with_fence(counter)
 }
 
-/// Extends the keys of all resources, or of none. It never shortens one.
+/// Extends the holds of all resources, or of none. It never shortens one.
 fn extend(states: &mut [State], token: &Token, ttl: Ttl, now: StoreTime) -> Vote {
     if let Some(refusal) = unless_all_held(states, token, now) {
         return refusal;
     }
-    for key in states
+    for hold in states
         .iter_mut()
-        .filter_map(|state| state.lock.key.as_mut())
+        .filter_map(|state| state.lock.hold.as_mut())
     {
-        key.until = key.until.max(expiry(ttl, now));
+        hold.until = hold.until.max(expiry(ttl, now));
     }
     Vote::granted()
 }
 
-/// Deletes the keys that have this token. Granted if all of them had it.
+/// Frees the resources that this token holds. Granted if it held all of them.
 fn release(states: &mut [State], token: &Token, now: StoreTime) -> Vote {
     let refusal = unless_all_held(states, token, now);
     for state in states {
-        state.lock.key.take_if(|key| key.value == *token);
+        state.lock.hold.take_if(|hold| hold.value == *token);
     }
     refusal.unwrap_or(Vote::granted())
 }
@@ -154,8 +154,8 @@ fn hand_over(states: &mut [State], request: &Request, now: StoreTime) -> Vote {
         }
         if state
             .lock
-            .key
-            .take_if(|key| key.value == request.token)
+            .hold
+            .take_if(|hold| hold.value == request.token)
             .is_some()
         {
             state.pass_on(now);
@@ -169,11 +169,11 @@ fn unless_all_held(states: &[State], token: &Token, now: StoreTime) -> Option<Vo
     let by_another = states
         .iter()
         .find_map(|state| state.refusal(token, None, now));
-    let is_missing = states.iter().any(|state| state.lock.key.is_none());
+    let is_missing = states.iter().any(|state| state.lock.hold.is_none());
     by_another.or(is_missing.then_some(Vote::not_held()))
 }
 
-/// The last microsecond of a key. The TTL is rounded up to milliseconds, so that the key also lasts
+/// The last microsecond of a hold. The TTL is rounded up to milliseconds, so that the hold also lasts
 /// long enough on a clock that counts only those.
 fn expiry(ttl: Ttl, now: StoreTime) -> StoreTime {
     now.after(Duration::from_millis(ttl.as_millis()))

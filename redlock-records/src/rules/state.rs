@@ -15,11 +15,11 @@ pub struct State {
 /// The holder of a resource, its fence counter and its reservation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lock {
-    /// The token of the holder.
-    pub key: Option<Expiring<Token>>,
-    /// The fence counter. It never decreases, and outlives the key.
+    /// The token of the holder, and when its lock expires.
+    pub hold: Option<Expiring<Token>>,
+    /// The fence counter. It never decreases, and outlives the hold.
     pub counter: Option<Fence>,
-    /// The ticket of the next holder. There is none while a key exists.
+    /// The ticket of the next holder. There is none while the resource is held.
     pub reservation: Option<Expiring<Ticket>>,
 }
 
@@ -41,14 +41,14 @@ impl<T> Expiring<T> {
 impl State {
     /// Removes what has expired. All other methods expect that this has been done.
     pub fn expire(&mut self, now: StoreTime) {
-        self.lock.key.take_if(|key| key.until < now);
+        self.lock.hold.take_if(|hold| hold.until < now);
         self.lock.reservation.take_if(|next| next.until < now);
         self.queue.expire(now);
     }
 
-    /// The token that has the key.
+    /// The token that holds the resource.
     pub fn holder(&self) -> Option<&Token> {
-        self.lock.key.as_ref().map(|key| &key.value)
+        self.lock.hold.as_ref().map(|hold| &hold.value)
     }
 
     /// The ticket that has the reservation.
@@ -56,16 +56,16 @@ impl State {
         self.lock.reservation.map(|next| next.value)
     }
 
-    /// Whether an acquire with this ticket would set a new key.
+    /// Whether an acquire with this ticket would take the resource.
     pub fn is_free_for(&self, ticket: Option<Ticket>) -> bool {
         let can_claim = |next| ticket.is_some_and(|ticket| ticket <= next);
-        self.lock.key.is_none() && self.reserved_for().is_none_or(can_claim)
+        self.lock.hold.is_none() && self.reserved_for().is_none_or(can_claim)
     }
 
     /// The answer to [`LockNode::inspect`](redlock_core::LockNode::inspect).
     pub fn inspect(&self, now: StoreTime) -> KeyState {
-        match (&self.lock.key, self.reserved_for()) {
-            (Some(key), _) => KeyState::held(key.value.clone(), Some(key.until.since(now))),
+        match (&self.lock.hold, self.reserved_for()) {
+            (Some(hold), _) => KeyState::held(hold.value.clone(), Some(hold.until.since(now))),
             (None, Some(ticket)) => KeyState::Reserved(ticket),
             (None, None) => KeyState::Free,
         }
@@ -73,7 +73,7 @@ impl State {
 
     /// The entry for [`LockNode::list`](redlock_core::LockNode::list), unless the resource is free.
     pub fn entry(&self, resource: Resource, now: StoreTime) -> Option<LockEntry> {
-        let remaining = self.lock.key.as_ref().map(|key| key.until.since(now));
+        let remaining = self.lock.hold.as_ref().map(|hold| hold.until.since(now));
         let entry = LockEntry::new(resource, self.holder().cloned(), remaining);
         (!self.is_free_for(None)).then(|| entry.with_waiting(self.queue.tickets().len()))
     }
@@ -90,18 +90,18 @@ impl State {
     pub fn reset(&mut self) -> Option<Token> {
         self.queue = Queue::default();
         self.lock.reservation = None;
-        self.lock.key.take().map(|key| key.value)
+        self.lock.hold.take().map(|hold| hold.value)
     }
 
-    /// Returns a refusal if another token has the key, or an earlier ticket has the reservation.
+    /// Returns a refusal if another token holds the resource, or an earlier ticket has the reservation.
     pub(super) fn refusal(
         &self,
         token: &Token,
         ticket: Option<Ticket>,
         now: StoreTime,
     ) -> Option<Vote> {
-        let (holder, until) = match (&self.lock.key, self.lock.reservation) {
-            (Some(key), _) if key.value != *token => (key.value.fingerprint(), key.until),
+        let (holder, until) = match (&self.lock.hold, self.lock.reservation) {
+            (Some(hold), _) if hold.value != *token => (hold.value.fingerprint(), hold.until),
             (None, Some(next)) if !self.is_free_for(ticket) => {
                 (next.value.fingerprint(), next.until)
             }
@@ -110,14 +110,14 @@ impl State {
         Some(Vote::held_by(holder, Some(until.since(now))))
     }
 
-    /// Sets the key of a resource that [is free](Self::is_free_for) for this ticket.
-    pub(super) fn grant(&mut self, key: Expiring<Token>, ticket: Option<Ticket>, now: StoreTime) {
-        self.lock.key = Some(key);
+    /// Takes a resource that [is free](Self::is_free_for) for this ticket.
+    pub(super) fn grant(&mut self, hold: Expiring<Token>, ticket: Option<Ticket>, now: StoreTime) {
+        self.lock.hold = Some(hold);
         let Some(ticket) = ticket else { return };
         match self.lock.reservation.take() {
             Some(next) if next.value == ticket => self.queue.renew(now),
             Some(displaced) => self.queue.insert(displaced.value, now),
-            // A key has expired, so the waiters that are still alive will send their tickets again.
+            // A lock has expired, so the waiters that are still alive will send their tickets again.
             None => self.queue = Queue::default(),
         }
         self.queue.remove(ticket);
@@ -130,7 +130,7 @@ impl State {
         }
     }
 
-    /// Reserves a resource without a key for the first ticket, if there is one.
+    /// Reserves a resource without a holder for the first ticket, if there is one.
     pub(super) fn pass_on(&mut self, now: StoreTime) {
         let reserve = |next: Ticket| Expiring::new(next, now.after(next.reservation()));
         self.lock.reservation = self.queue.pop().map(reserve);

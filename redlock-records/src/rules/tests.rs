@@ -53,10 +53,10 @@ fn granted_with(counter: u64) -> Vote {
 }
 
 #[test]
-fn a_counter_follows_the_clock_with_each_new_key() {
+fn a_counter_follows_the_clock_with_each_new_holder() {
     let state = &mut State::default();
     assert_eq!(counter(state, "a", 0, 5), Some(START + 6));
-    assert_eq!(counter(state, "a", 0, 7), Some(START + 6), "the key exists");
+    assert_eq!(counter(state, "a", 0, 7), Some(START + 6), "it is held");
     assert_eq!(
         counter(state, "b", 0, 8),
         Some(START + 6),
@@ -97,7 +97,7 @@ fn only_the_holder_raises_the_counter_and_never_lowers_it() {
 }
 
 #[test]
-fn a_counter_that_was_lost_while_its_key_exists_starts_again_when_it_is_raised() {
+fn a_counter_that_was_lost_while_its_lock_is_held_starts_again_when_it_is_raised() {
     let state = &mut State::default();
     counter(state, "a", 0, 0);
     state.lock.counter = None;

@@ -63,7 +63,7 @@ pub(super) fn server_id(identity: &[u8]) -> ServerId {
 pub(super) fn lock_record(name: &Resource, lock: &Lock) -> Record {
     let mut line = header(name);
     let mut keep_until = StoreTime::default();
-    if let Some(Expiring { value, until }) = &lock.key {
+    if let Some(Expiring { value, until }) = &lock.hold {
         let token = percent_encode(value.as_bytes(), ESCAPED);
         line += &format!(" held,{token},{}", until.as_micros());
         keep_until = *until;
@@ -132,7 +132,7 @@ fn parse(data: &[u8]) -> Option<(Resource, State)> {
         match field.split(',').collect::<Vec<_>>()[..] {
             ["held", token, until] => {
                 let token = Token::from_bytes(Vec::from_iter(percent_decode_str(token))).ok()?;
-                state.lock.key = Some(Expiring::new(token, time(until)?));
+                state.lock.hold = Some(Expiring::new(token, time(until)?));
             }
             ["fence", counter] => state.lock.counter = Some(Fence::new(counter.parse().ok()?)),
             ["reserved", ticket, until] => {
@@ -190,7 +190,7 @@ mod tests {
     fn the_bytes_of_the_records_are_pinned() {
         let key = "49d2204d3738339523bbf4ed457335d8920c5e30e78709da9f2d7b4be789";
         let held = Lock {
-            key: Some(Expiring::new(
+            hold: Some(Expiring::new(
                 Token::from_bytes(b"a,\xff@web/1").unwrap(),
                 at(30),
             )),

@@ -3,7 +3,7 @@
 //!
 //! One token holds a resource at a time, because each swap replaces exactly the bytes on which its
 //! decision rests. A swap may arrive late, but its expiry counts from the time of the read. So the
-//! key then lasts no longer than its holder has asked for.
+//! lock then lasts no longer than its holder has asked for.
 
 mod format;
 #[cfg(test)]
@@ -60,13 +60,13 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// The delivery of an error at this point. From the first swap on, the request may have set a
-    /// key, whatever the error itself claims.
+    /// The delivery of an error at this point. From the first swap on, the request may have taken
+    /// a resource, whatever the error itself claims.
     pub(crate) const fn delivery(&self) -> Delivery {
         self.delivery
     }
 
-    /// Executes a request. An acquire that is refused takes back the keys that it has set.
+    /// Executes a request. An acquire that is refused frees the resources that it has taken.
     pub(crate) async fn call(&mut self, request: &Request) -> Result<Reply> {
         let (reply, taken) = self.execute(request).await?;
         if let (Vote::Refused(_), Ok(taken)) = (reply.vote, ResourceSet::new(taken)) {

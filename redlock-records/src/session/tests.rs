@@ -160,7 +160,7 @@ fn a_late_swap_does_not_lengthen_the_lock() {
 }
 
 #[test]
-fn an_acquire_that_loses_a_race_takes_back_its_keys() {
+fn an_acquire_that_loses_a_race_frees_what_it_has_taken() {
     let mut table = Table::default();
     let (vote, _) = call_with(
         &mut table,

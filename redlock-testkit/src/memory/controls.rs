@@ -225,7 +225,7 @@ impl MemoryNode {
 
     /// Deletes the key of a resource, as an eviction or an operator's `DEL` does.
     pub fn evict(&self, resource: &Resource) {
-        self.state().store.stored(resource).lock.key = None;
+        self.state().store.stored(resource).lock.hold = None;
     }
 
     /// The [fence counter](Operation::Acquire::fence) of a resource, if there is one.
