@@ -147,35 +147,57 @@ impl<'a> Session<'a> {
     }
 
     /// Applies a request to its resources, and writes them one by one. After a conflict, it decides
-    /// again about the remaining ones. Also returns the resources whose keys it has set.
+    /// again about the remaining ones. Also returns the resources that it has taken.
     async fn execute(&mut self, request: &Request) -> Result<(Reply, Vec<Resource>)> {
-        let mut remaining = request.resources.as_slice();
+        let names = request.resources.as_slice();
+        let mut granted = 0;
         let mut taken = Vec::new();
-        'read: for _ in 0..MAX_CONFLICTS + remaining.len() {
-            let (now, stored) = self.read(remaining).await?;
-            // A release still frees the other resources, and fails afterwards.
-            if !matches!(request.operation, Operation::Release { .. }) {
-                self.check_format(&stored)?;
+        for _ in 0..MAX_CONFLICTS + names.len() {
+            let (now, stored) = self.read(&names[granted..]).await?;
+            let (states, answer) = self.decide(request, &stored, now);
+            let written = self.write_until_conflict(&stored, &states).await?;
+            taken.extend(newly_held(&stored[..written], &states));
+            if written == stored.len() {
+                return answer.map(|reply| (reply, taken));
             }
-            let mut states: Vec<_> = stored.iter().map(|stored| stored.state.clone()).collect();
-            let rejected = |why: Rejection| self.error(why.kind, why.reason);
-            let reply = rules::execute(&mut states, request, now).map_err(rejected)?;
-            for (old, new) in stored.iter().zip(&states) {
-                if !self.write(old, new).await? {
-                    continue 'read;
-                }
-                if old.state.holder().is_none() && new.holder().is_some() {
-                    taken.push(old.name.clone());
-                }
-                // After a refusal, the next round needs all resources to reach the same vote.
-                if let Vote::Granted { .. } = reply.vote {
-                    remaining = &remaining[1..];
-                }
+            // After a refusal, the next round needs all resources to reach the same vote.
+            if answer.is_ok_and(|reply| matches!(reply.vote, Vote::Granted { .. })) {
+                granted += written;
             }
-            self.check_format(&stored)?;
-            return Ok((reply, taken));
         }
         Err(self.too_many_conflicts())
+    }
+
+    /// Applies the rules. Returns the new states, and the answer that is due once they are stored.
+    fn decide(
+        &self,
+        request: &Request,
+        stored: &[Stored],
+        now: StoreTime,
+    ) -> (Vec<State>, Result<Reply>) {
+        let mut states: Vec<_> = stored.iter().map(|stored| stored.state.clone()).collect();
+        let rejected = |why: Rejection| self.error(why.kind, why.reason);
+        let mut apply_rules = || rules::execute(&mut states, request, now).map_err(rejected);
+        let answer = match (self.check_format(stored), request.operation) {
+            (Ok(()), _) => apply_rules(),
+            // A release fails too, but it still frees the resources that it can read.
+            (Err(unknown_format), Operation::Release { .. }) => {
+                apply_rules().and(Err(unknown_format))
+            }
+            (Err(unknown_format), _) => Err(unknown_format),
+        };
+        (states, answer)
+    }
+
+    /// Writes the new states in order, and stops at the first conflict. Returns how many came before
+    /// that.
+    async fn write_until_conflict(&mut self, old: &[Stored], new: &[State]) -> Result<usize> {
+        for (index, (old, new)) in old.iter().zip(new).enumerate() {
+            if !self.write(old, new).await? {
+                return Ok(index);
+            }
+        }
+        Ok(old.len())
     }
 
     /// Writes what has changed. Returns false, and writes nothing, if another client has changed the
@@ -275,6 +297,14 @@ impl Stored {
             queue,
         }
     }
+}
+
+/// The resources that had no holder when they were read, and have one in their new state.
+fn newly_held<'a>(old: &'a [Stored], new: &'a [State]) -> impl Iterator<Item = Resource> + 'a {
+    old.iter()
+        .zip(new)
+        .filter(|(old, new)| old.state.holder().is_none() && new.holder().is_some())
+        .map(|(old, _)| old.name.clone())
 }
 
 /// The keys of these locks, and those of their queues.

@@ -178,6 +178,22 @@ fn an_acquire_that_loses_a_race_frees_what_it_has_taken() {
 }
 
 #[test]
+fn a_request_stops_at_its_first_conflict() {
+    let mut swapped = Vec::new();
+    let (vote, _) = call_with(
+        &mut Table::default(),
+        &request("abc", "mine", acquire(None)),
+        |table, new| {
+            call(table, &request("a", "other", acquire(None)));
+            swapped.push(new.key.clone());
+            Ok(())
+        },
+    );
+    assert!(matches!(vote, Ok(Vote::Refused(_))), "{vote:?}");
+    assert_eq!(swapped, [format::lock_key(&name("a"))]);
+}
+
+#[test]
 fn a_failed_swap_is_not_repeated_and_has_an_unknown_delivery() {
     let mut swaps = 0;
     let acquire = request("ab", "mine", acquire(None));
