@@ -1,11 +1,12 @@
 //! One connection. Each statement commits itself.
 
 use std::{
-    io::ErrorKind,
-    sync::{Arc, Mutex},
+    fs,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use redlock_core::{FailureKind, NodeError, NodeInfo, async_trait, locked};
+use redlock_core::{FailureKind, NodeError, NodeInfo, async_trait};
 use redlock_records::{Record, RecordConnection, RecordKey, Snapshot, StoreTime};
 use sqlx::{
     ConnectOptions, Executor, FromRow, MySqlConnection,
@@ -13,8 +14,8 @@ use sqlx::{
 };
 
 use crate::{
-    errors::{is_conflict, is_denied, is_table_missing, node_error},
-    settings::{SET_UP_SESSION, risks},
+    errors::{is_conflict, is_denied, is_table_missing, login_error, node_error},
+    settings::{SET_UP_SESSION, WITHOUT_GAP_LOCKS, risks},
     table::Table,
 };
 
@@ -22,6 +23,8 @@ use crate::{
 pub(crate) struct Database {
     pub(crate) label: String,
     pub(crate) options: MySqlConnectOptions,
+    /// The files of the certificates and the private key that the URL names.
+    pub(crate) tls_files: Vec<PathBuf>,
     pub(crate) table: Table,
     /// The risks that the latest connection has found.
     pub(crate) info: Mutex<NodeInfo>,
@@ -38,18 +41,9 @@ type Row = (i64, bool, Option<Vec<u8>>, Option<Vec<u8>>);
 impl Connection {
     /// Connects, and checks the server and the table. This writes nothing.
     pub(crate) async fn open(database: Arc<Database>) -> Result<Self, NodeError> {
-        let server = match database.options.connect().await {
-            Ok(server) => server,
-            Err(sqlx::Error::Io(cause)) => {
-                let kind = match cause.kind() {
-                    // This is how rustls reports a certificate that it does not trust.
-                    ErrorKind::InvalidData => FailureKind::Misconfigured,
-                    _ => FailureKind::Unreachable,
-                };
-                return Err(database.error(kind, cause));
-            }
-            Err(cause) => return Err(database.failed(&cause)),
-        };
+        database.check_tls_files()?;
+        let login = database.options.connect().await;
+        let server = login.map_err(|cause| login_error(&database.label, &cause))?;
         let mut this = Self { database, server };
         this.check().await?;
         Ok(this)
@@ -83,8 +77,7 @@ impl Connection {
             }
         }
         let engine = found.first().map(|(engine, _)| engine.as_str());
-        let info = risks(engine, &variables.into_iter().collect());
-        *locked(&database.info) = info;
+        *database.info() = risks(engine, &variables.into_iter().collect());
         Ok(())
     }
 
@@ -160,7 +153,8 @@ impl RecordConnection for Connection {
     async fn sweep(&mut self, limit: u32) -> Result<u64, NodeError> {
         let Self { database, server } = self;
         let delete = async {
-            let old: Vec<(Vec<u8>,)> = fetch(server, &database.table.find_old(limit)).await?;
+            let search = format!("{WITHOUT_GAP_LOCKS}; {}", database.table.find_old(limit));
+            let old: Vec<(Vec<u8>,)> = fetch(server, &search).await?;
             let keys: Vec<_> = old
                 .iter()
                 .filter_map(|(key,)| RecordKey::parse(key))
@@ -180,6 +174,21 @@ impl RecordConnection for Connection {
 }
 
 impl Database {
+    pub(crate) fn info(&self) -> MutexGuard<'_, NodeInfo> {
+        self.info.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The driver reads these files in the middle of a login, and would break it off.
+    fn check_tls_files(&self) -> Result<(), NodeError> {
+        for file in &self.tls_files {
+            if let Err(cause) = fs::read(file) {
+                let cause = format!("the file {file:?} of the URL cannot be read: {cause}");
+                return Err(self.error(FailureKind::Misconfigured, cause));
+            }
+        }
+        Ok(())
+    }
+
     fn error(&self, kind: FailureKind, cause: impl ToString) -> NodeError {
         NodeError::new(&*self.label, kind).with_source(cause.to_string())
     }

@@ -1,5 +1,7 @@
 //! Interprets the errors of the server and of the driver.
 
+use std::io::ErrorKind;
+
 use redlock_core::{FailureKind, NodeError};
 use sqlx::{Error, mysql::MySqlDatabaseError};
 
@@ -9,7 +11,6 @@ pub(crate) fn node_error(label: &str, cause: &Error) -> NodeError {
         (_, Some(number)) if MISCONFIGURED.contains(&number) => FailureKind::Misconfigured,
         (_, Some(_)) => FailureKind::Rejected,
         (Error::Io(_), _) => FailureKind::Closed,
-        (Error::Configuration(_) | Error::Tls(_), _) => FailureKind::Misconfigured,
         _ => FailureKind::Other,
     };
     let text = match cause {
@@ -17,6 +18,28 @@ pub(crate) fn node_error(label: &str, cause: &Error) -> NodeError {
         other => other.to_string(),
     };
     NodeError::new(label, kind).with_source(text)
+}
+
+/// The cause of a login that the driver has broken off, for example because it does not trust the
+/// certificate. The server counts these, and blocks the host at `max_connect_errors`.
+#[derive(Debug, derive_more::Display)]
+pub(crate) struct BrokenLogin(String);
+
+impl std::error::Error for BrokenLogin {}
+
+/// Converts an error of a login.
+pub(crate) fn login_error(label: &str, cause: &Error) -> NodeError {
+    let error = |kind| NodeError::new(label, kind);
+    let broken = |text| error(FailureKind::Misconfigured).with_source(BrokenLogin(text));
+    match cause {
+        // This is how rustls reports a certificate that it does not trust.
+        Error::Io(cause) if cause.kind() == ErrorKind::InvalidData => broken(cause.to_string()),
+        Error::Io(cause) => error(FailureKind::Unreachable).with_source(cause.to_string()),
+        Error::Tls(_) | Error::Configuration(_) => broken(cause.to_string()),
+        // For example, the driver does not know the user's plugin for authentication.
+        Error::Protocol(_) => error(FailureKind::Other).with_source(BrokenLogin(cause.to_string())),
+        _ => node_error(label, cause),
+    }
 }
 
 /// Whether another statement came first. The server has then rolled ours back.

@@ -1,5 +1,7 @@
 //! Reads a URL. No error contains a part of it, because that could be the password.
 
+use std::path::PathBuf;
+
 use redlock_core::ConfigError;
 use sqlx::{
     ConnectOptions,
@@ -9,8 +11,14 @@ use url::{Position, Url};
 
 use crate::table::Table;
 
-/// Returns the options of the driver, and the table.
-pub(crate) fn parse(url: &str) -> Result<(MySqlConnectOptions, Table), ConfigError> {
+/// The contents of a URL.
+pub(crate) struct Parsed {
+    pub(crate) options: MySqlConnectOptions,
+    pub(crate) tls_files: Vec<PathBuf>,
+    pub(crate) table: Table,
+}
+
+pub(crate) fn parse(url: &str) -> Result<Parsed, ConfigError> {
     let invalid = |reason: &str| ConfigError::new(format!("the MySQL URL {reason}"));
     let url = Url::parse(url).map_err(|_| invalid(WRONG_FORM))?;
     // After a `/`, `?` or `#` in a password, its rest would count as the database or a parameter.
@@ -21,12 +29,12 @@ pub(crate) fn parse(url: &str) -> Result<(MySqlConnectOptions, Table), ConfigErr
     }
 
     let mut table = Table::new(Table::DEFAULT)?;
-    let mut has_certificates = false;
+    let mut tls_files = Vec::new();
     for (name, value) in url.query_pairs() {
         match &*name {
             "table" => table = Table::new(&value)?,
             "ssl-ca" | "ssl-cert" | "ssl-key" | "sslca" | "sslcert" | "sslkey" => {
-                has_certificates = true
+                tls_files.push(PathBuf::from(&*value));
             }
             "ssl-mode"
             | "sslmode"
@@ -44,14 +52,26 @@ pub(crate) fn parse(url: &str) -> Result<(MySqlConnectOptions, Table), ConfigErr
 
     let mode = options.get_ssl_mode();
     let demands_tls = !matches!(mode, MySqlSslMode::Disabled | MySqlSslMode::Preferred);
-    if has_certificates && !demands_tls {
+    if !tls_files.is_empty() && !demands_tls {
         return Err(invalid(OPTIONAL_TLS));
     }
     if demands_tls && !cfg!(any(feature = "tls-ring", feature = "tls-aws-lc")) {
         return Err(invalid(NO_TLS));
     }
-    // A logger that blocks would stop the renewal of all locks.
-    Ok((options.disable_statement_logging(), table))
+    let options = options
+        // A logger that blocks would stop the renewal of all locks.
+        .disable_statement_logging()
+        // The session sets its own `sql_mode`, and Vitess refuses the statement with which sqlx does.
+        .pipes_as_concat(false)
+        .no_engine_substitution(false)
+        // PAM and the access tokens of cloud providers need it. It sends the password itself, so the
+        // server must have proved its identity.
+        .enable_cleartext_plugin(matches!(mode, MySqlSslMode::VerifyIdentity));
+    Ok(Parsed {
+        options,
+        tls_files,
+        table,
+    })
 }
 
 const WRONG_FORM: &str = "is invalid: use mysql://user:password@host:port/database, and write \

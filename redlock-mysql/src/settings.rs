@@ -10,14 +10,19 @@ use redlock_core::NodeInfo;
 /// * A statement that waits for a lock must end before the node gives up on its connection.
 ///   Otherwise, such connections would pile up on the server.
 /// * A limit on the number of rows would hide records.
+/// * With `sql_safe_updates`, MariaDB rejects the deletion of the sweep.
 /// * Some SQL modes change what a statement means, such as `EMPTY_STRING_IS_NULL`.
 /// * A weaker isolation level could read what is rolled back later.
 pub(crate) const SET_UP_SESSION: &str = "SET autocommit = 1, innodb_lock_wait_timeout = 4,
-        lock_wait_timeout = 4, sql_select_limit = 18446744073709551615,
+        lock_wait_timeout = 4, sql_select_limit = 18446744073709551615, sql_safe_updates = 0,
         sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION';
     SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ;
     SHOW GLOBAL VARIABLES WHERE variable_name IN ('innodb_flush_log_at_trx_commit', 'log_bin',
         'sync_binlog', 'wsrep_on', 'wsrep_provider', 'group_replication_single_primary_mode')";
+
+/// Applies only to the next statement. Otherwise, the search of the sweep would lock the gap in the
+/// index into which each release writes. Beside a long snapshot, that search can take seconds.
+pub(crate) const WITHOUT_GAP_LOCKS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED";
 
 /// Describes the settings with which a lock can have two holders. A missing table has no engine.
 pub(crate) fn risks(engine: Option<&str>, variables: &HashMap<String, String>) -> NodeInfo {

@@ -1,11 +1,12 @@
 use std::sync::{Arc, Mutex};
 
-use redlock_core::{Error, NodeError, NodeInfo, async_trait, locked};
+use redlock_core::{Error, NodeError, NodeInfo, async_trait};
 use redlock_records::{RecordConnection, RecordStore};
 
 use crate::{
     connection::{Connection, Database},
-    options,
+    errors::BrokenLogin,
+    options::{self, Parsed},
     table::Table,
 };
 
@@ -34,7 +35,11 @@ impl MySqlStore {
     /// without the feature `mysql-tls-ring` or `mysql-tls-aws-lc` of `redlocks`. The message does not
     /// contain the URL.
     pub fn open(url: impl AsRef<str>) -> Result<Self, Error> {
-        let (options, table) = options::parse(url.as_ref())?;
+        let Parsed {
+            options,
+            tls_files,
+            table,
+        } = options::parse(url.as_ref())?;
         let server = match options.get_socket() {
             Some(socket) => socket.display().to_string(),
             None => format!("{}:{}", options.get_host(), options.get_port()),
@@ -47,6 +52,7 @@ impl MySqlStore {
         Ok(Self(Arc::new(Database {
             label,
             options,
+            tls_files,
             table,
             info,
         })))
@@ -70,8 +76,12 @@ impl RecordStore for MySqlStore {
         Ok(Box::new(Connection::open(Arc::clone(&self.0)).await?))
     }
 
+    fn is_held_against_host(&self, error: &NodeError) -> bool {
+        error.cause().is_some_and(|cause| cause.is::<BrokenLogin>())
+    }
+
     fn info(&self) -> NodeInfo {
-        locked(&self.0.info).clone()
+        self.0.info().clone()
     }
 }
 

@@ -10,7 +10,8 @@ use crate::time::StoreTime;
 /// [`RecordNode::new`](crate::RecordNode::new) turns it into a node.
 ///
 /// `connect` and the methods of a connection run on the thread that renews all locks of the process.
-/// **They must neither block nor log.** The node cancels each of them after five seconds.
+/// **They must neither block nor log.** The node waits five seconds for each of them. Then it
+/// cancels a method of a connection, but lets `connect` run on for up to five minutes.
 ///
 /// This trait and [`RecordConnection`] are exempt from semantic versioning for now.
 #[async_trait]
@@ -21,11 +22,27 @@ pub trait RecordStore: Send + Sync + 'static {
     /// Opens a connection. The node keeps up to four. After any error, it drops that one and all
     /// idle ones.
     ///
+    /// If the driver has a pool of its own, create one client for the store, and return a clone of it
+    /// here. Do not borrow the client of the program: its pool can be exhausted, and its runtime can
+    /// be blocked.
+    ///
     /// # Errors
     ///
     /// [`NodeError`] with the [label](Self::label). Here and on a connection, use the kind
     /// `Misconfigured` if retrying cannot help. The node sets the delivery.
+    ///
+    /// The error of a driver can quote a record, and so the token of its holder. Pass on only the
+    /// parts that cannot, such as the error's code.
     async fn connect(&self) -> Result<Box<dyn RecordConnection>, NodeError>;
+
+    /// Whether the server holds this error of [`connect`](Self::connect) against the client's host,
+    /// and blocks the host after too many. By default, it holds none against it.
+    ///
+    /// After such an error, the node pauses its logins: first for one second, and at most for five
+    /// minutes. So do not return true for an error that a restart of the server can cause.
+    fn is_held_against_host(&self, _error: &NodeError) -> bool {
+        false
+    }
 
     /// Returns the [risks](NodeInfo::with_risk) of the store's settings, without a request. The node
     /// adds its capabilities and the identity of the store.
@@ -40,11 +57,18 @@ pub trait RecordStore: Send + Sync + 'static {
 ///
 /// Mutual exclusion depends on these rules:
 ///
+/// * **A swap that has succeeded survives a crash and a failover.** With replicas, it is not enough
+///   that the primary has written it to disk: every server that can take over must have it.
+/// * **A read returns only such data**, because a renewal that changes nothing is granted on the read
+///   alone.
 /// * All records and times come from the primary, and none from a cache. **A read must fail on a
 ///   replica**, because a request that is refused writes nothing.
 /// * All servers that accept writes have the same time.
 /// * A swap is never sent twice, also not by the client library.
 /// * Only [`sweep`](Self::sweep) deletes records.
+///
+/// A store that cannot promise the first two rules is as safe as a server with an asynchronous
+/// replica: a failover can give a lock two holders.
 ///
 /// No transaction or row lock may last across a round trip. Otherwise, a client that freezes would
 /// block the others.
@@ -60,7 +84,7 @@ pub trait RecordConnection: Send {
     /// [`NodeError`] if the store did not answer, or is not the primary.
     async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot, NodeError>;
 
-    /// Stores a record durably if its key has exactly the data `old`, in one atomic step. `None`
+    /// Stores a record if its key has exactly the data `old`, in one atomic step. `None`
     /// means that the key must be absent. Returns whether the record was stored.
     ///
     /// # Errors
@@ -80,7 +104,10 @@ pub trait RecordConnection: Send {
     ) -> Result<Vec<RecordKey>, NodeError>;
 
     /// Deletes up to `limit` records whose [`keep_until`](Record::keep_until) has passed on the
-    /// store's clock, and returns how many. It must check and delete each record in one atomic step.
+    /// store's clock, and returns how many.
+    ///
+    /// This may take several requests, such as a search and a deletion for each record. But each
+    /// deletion must itself check that the record is still due, or has not changed since the search.
     ///
     /// # Errors
     ///

@@ -1,12 +1,13 @@
-//! TLS, idle connections, and the defaults of a session.
+//! TLS, logins, idle connections, and the defaults of a session.
 
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
-use futures::TryStreamExt;
-use redlocks::node::{FailureKind, Vote};
+use futures::{TryStreamExt, future::join_all};
+use redlocks::node::{FailureKind, LockNode, Vote};
 use redlocks_tests::mysql::{MySql, MySqlOptions};
+use tokio::time::sleep;
 
-use crate::support::{LONG, acquire, begin_with, key, open, redlock, user_with, wait_until};
+use crate::support::{LONG, MS, acquire, begin_with, key, open, redlock, user_with, wait_until};
 
 #[tokio::test]
 async fn tls_checks_the_authority_of_the_server() {
@@ -47,6 +48,50 @@ async fn a_url_that_demands_tls_sends_nothing_in_plain_text() {
         assert!(error.to_string().contains("TLS"), "{error}");
     }
     assert_eq!(proxy.traffic().requests.arrived, 0);
+}
+
+/// The server would block the host after 100 of them.
+#[tokio::test]
+async fn few_logins_are_broken_off_because_of_tls() {
+    let plain = MySql::start().unwrap();
+    let encrypted = MySqlOptions::new().tls().start().unwrap();
+    for (server, parameters) in [
+        (&plain, "ssl-mode=required"),
+        (&encrypted, "ssl-mode=verify_identity"),
+        (&encrypted, "ssl-mode=verify_identity&ssl-ca=/missing.pem"),
+    ] {
+        let proxy = server.proxy().unwrap();
+        let node = open(&format!("{}?{parameters}", proxy.url()));
+        let start = Instant::now();
+        for _ in 0..20 {
+            let error = acquire(&node, "r", "mine").await.unwrap_err();
+            assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+            // Longer than the pause after any other error.
+            sleep(110 * MS).await;
+        }
+        let allowed = [0, 1, 5, 21, 85].map(|seconds| seconds * 1000 * MS);
+        let allowed = allowed.iter().filter(|time| **time <= start.elapsed());
+        let logins = proxy.traffic().connections;
+        assert!(logins <= allowed.count() as u64, "{parameters}: {logins}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn no_login_to_a_frozen_server_is_broken_off() {
+    let mut server = MySql::start().unwrap();
+    let broken_logins = |server: &MySql| server.sql("SHOW STATUS LIKE 'Aborted_connects'").unwrap();
+    let before = broken_logins(&server);
+    let node = open(&server.url());
+    server.stop();
+    let connects = (0..20).map(|_| node.connect().unwrap());
+    for result in join_all(connects).await {
+        assert_eq!(result.unwrap_err().kind(), FailureKind::TimedOut);
+    }
+    server.cont();
+    let is_back = async || acquire(&node, "r", "mine").await.is_ok();
+    wait_until("the node votes again", is_back).await;
+    assert_eq!(broken_logins(&server), before);
 }
 
 #[tokio::test]

@@ -1,7 +1,14 @@
 //! Creating and sweeping the table, rows that others have locked, and the risks of a server.
 
-use futures::{TryStreamExt, future::join_all};
-use redlocks::node::{LockNode, Vote};
+use futures::{
+    TryStreamExt,
+    future::{join_all, try_join_all},
+};
+use redlocks::{
+    mysql::MySqlStore,
+    node::{LockNode, Vote},
+    records::RecordStore,
+};
 use redlocks_tests::mysql::{MySql, MySqlOptions};
 use tokio::select;
 
@@ -66,6 +73,60 @@ async fn the_sweep_deletes_old_rows_and_skips_a_locked_one() {
     let old = || server.sql("SELECT id FROM redlocks WHERE id LIKE 'old%'");
     wait_until("the rows are deleted", async || old().unwrap() == "old150").await;
     assert!(guard.release().await.is_released());
+}
+
+#[tokio::test]
+async fn the_sweep_works_with_safe_updates() {
+    let server = MySql::start().unwrap();
+    create_table(&server, &server.url());
+    let old = "INSERT INTO redlocks VALUES ('old', 'x', 0); SET GLOBAL sql_safe_updates = 1";
+    server.sql(old).unwrap();
+    let store = MySqlStore::open(server.url()).unwrap();
+    let mut connection = store.connect().await.unwrap();
+    assert_eq!(connection.sweep(10).await.unwrap(), 1);
+}
+
+/// A snapshot keeps deleted rows in the index, so each search of the sweep takes long.
+#[tokio::test]
+async fn no_release_waits_for_a_sweep_beside_a_long_snapshot() {
+    let server = MySql::start().unwrap();
+    let redlock = redlock(&server.url());
+    // The search ends at the row that expires first, and locks it for a moment.
+    let _first = redlock.lock("first").await.unwrap();
+    let lock = |number: u32| redlock.lock(number.to_string()).into_future();
+    let guards = try_join_all((0..50).map(lock)).await.unwrap();
+    let fill = "INSERT INTO redlocks
+        WITH RECURSIVE numbers AS (SELECT 1 AS n UNION SELECT n + 1 FROM numbers WHERE n < 100)
+        SELECT CONCAT('old', a.n * 1000 + b.n), 'x', 1 FROM numbers AS a, numbers AS b";
+    server.sql(fill).unwrap();
+    let _snapshot = begin_with(&server, "SELECT COUNT(*) FROM redlocks").await;
+    server
+        .sql("DELETE FROM redlocks WHERE id LIKE 'old%'")
+        .unwrap();
+
+    let waits = || {
+        server
+            .sql("SHOW STATUS LIKE 'Innodb_row_lock_waits'")
+            .unwrap()
+    };
+    let store = MySqlStore::open(server.url()).unwrap();
+    let mut connection = store.connect().await.unwrap();
+    let before = waits();
+    let sweeps = async {
+        loop {
+            connection.sweep(256).await.unwrap();
+        }
+    };
+    let releases = async {
+        for guard in guards {
+            assert!(guard.release().await.is_released());
+        }
+    };
+    select! {
+        () = sweeps => {}
+        () = releases => {}
+    }
+    assert_eq!(waits(), before);
 }
 
 #[tokio::test]

@@ -1,5 +1,9 @@
 //! Runs the requests of a node on the library's thread: [`RecordNode`].
 
+mod backoff;
+mod logins;
+#[cfg(test)]
+mod pause_tests;
 mod pool;
 #[cfg(test)]
 mod tests;
@@ -39,6 +43,10 @@ use crate::{
 /// While it is used for locks, the node deletes old records every ten seconds. A fence counter stays
 /// for a week. Fencing tokens grow as long as no client pauses for longer than that within an acquire.
 ///
+/// A server keeps working on a step that the node has given up. So while logins or swaps time out,
+/// the node starts fewer of them, and other requests that need one fail at once. After four timeouts,
+/// it lets one login through every five seconds, and one swap after a pause of up to a minute.
+///
 /// # Cancel safety
 ///
 /// A request that has begun runs to its end, and later ones about the same resource wait for it. But
@@ -64,7 +72,7 @@ impl RecordNode {
     #[must_use]
     pub fn new(store: impl RecordStore) -> Self {
         Self(Arc::new(Inner {
-            pool: Arc::new(Pool::new(store)),
+            pool: Arc::new(Pool::new(Arc::new(store))),
             turns: Turns::default(),
             thread: RuntimeThread::default(),
             first_request: Once::new(),
@@ -96,7 +104,7 @@ impl RecordNode {
             drop((connection, turn));
             let _ = caller.send(result);
         });
-        answer.await.map_err(|_| self.panicked())?
+        answer.await.map_err(|_| panicked(self.label()))?
     }
 
     /// Returns the store's time, and the state of each resource.
@@ -111,19 +119,23 @@ impl RecordNode {
     /// Opens a connection and reads the identity of the store, unless another caller does so first.
     async fn identify(&self) -> Result<()> {
         let node = self.clone();
-        // The time limit includes the wait for the pool, and needs the timers of the thread.
-        let task = self.thread()?.spawn(async move {
-            let pool = &node.0.pool;
-            let read = async {
-                let mut connection = pool.get().await;
-                if pool.is_connected() {
-                    return Ok(None);
-                }
-                Session::new(node.label(), &mut connection).identity().await
-            };
-            pool.in_time(read).await.map(|id| node.remember(id))
-        });
-        let result = task.await.map_err(|_| self.panicked())?;
+        let work = async move {
+            let pool = Arc::clone(&node.0.pool);
+            let read = node.run(&[], move |session| {
+                Box::pin(async move {
+                    if pool.is_connected() {
+                        return Ok(None);
+                    }
+                    session.identity().await
+                })
+            });
+            // The time limit includes the wait for the pool. It does not cancel a read that has
+            // begun: the next caller would then start one more login.
+            node.0.pool.in_time(read).await.map(|id| node.remember(id))
+        };
+        // The timers must be those of the thread.
+        let task = self.thread()?.spawn(work);
+        let result = task.await.map_err(|_| panicked(self.label()))?;
         result.map_err(|error| error.with_delivery(Delivery::NotSent))
     }
 
@@ -170,10 +182,6 @@ impl RecordNode {
         if id.is_some() {
             *locked(&self.0.id) = id;
         }
-    }
-
-    fn panicked(&self) -> NodeError {
-        NodeError::new(self.label(), FailureKind::Other).with_source("the store has panicked")
     }
 }
 
@@ -264,6 +272,15 @@ impl LockNode for RecordNode {
         .await
     }
 }
+
+fn panicked(label: &str) -> NodeError {
+    NodeError::new(label, FailureKind::Other).with_source("the store has panicked")
+}
+
+const MAX_CONNECTIONS: usize = 4;
+
+/// The time limit of each login, read and write. It is longer than the stalls of an ordinary day.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 const CAPABILITIES: [Capability; 5] = [
     Capability::MultiLock,

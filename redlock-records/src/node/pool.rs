@@ -2,19 +2,24 @@
 
 use std::{
     sync::{
-        Mutex, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use futures::future::join_all;
-use redlock_core::{NodeError, async_trait, locked};
+use redlock_core::{FailureKind, NodeError, async_trait, locked};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::{Instant, sleep_until, timeout},
 };
 
+use super::{
+    MAX_CONNECTIONS, STEP_TIMEOUT,
+    backoff::{Backoff, Schedule},
+    logins::{Connection, Logins},
+};
 use crate::{
     session::Result,
     store::{Record, RecordConnection, RecordKey, RecordStore, Snapshot},
@@ -22,31 +27,40 @@ use crate::{
 
 /// A store, and a few connections to it.
 pub(super) struct Pool {
-    pub(super) store: Box<dyn RecordStore>,
+    pub(super) store: Arc<dyn RecordStore>,
+    logins: Arc<Logins>,
+    /// The server keeps the connection of a write that hangs, even after the node has closed it.
+    writes: Backoff,
     permits: Semaphore,
     /// The connections that no request uses, each with its last use. The latest is at the end.
-    idle: Mutex<Vec<(Connection, Instant)>>,
+    idle: Mutex<Vec<(Open, Instant)>>,
     /// Whether the latest step has succeeded, and no connection has been closed since.
     is_connected: AtomicBool,
     /// The latest error of a new connection, and its time.
     last_failure: Mutex<Option<(NodeError, Instant)>>,
 }
 
-type Connection = Box<dyn RecordConnection>;
+/// A connection, and the time at which it was opened.
+struct Open {
+    connection: Connection,
+    since: Instant,
+}
 
 /// The right to use one connection. It connects when that is needed, and limits the time of each
 /// step. A connection that has failed is never used again.
 pub(super) struct Pooled<'a> {
     pool: &'a Pool,
     /// `None` during a step, so a step that fails or is cancelled drops it.
-    connection: Option<Connection>,
+    open: Option<Open>,
     _permit: SemaphorePermit<'a>,
 }
 
 impl Pool {
-    pub(super) fn new(store: impl RecordStore) -> Self {
+    pub(super) fn new(store: Arc<dyn RecordStore>) -> Self {
         Self {
-            store: Box::new(store),
+            logins: Logins::new(Arc::clone(&store)),
+            store,
+            writes: Backoff::new(HANGING_WRITES),
             permits: Semaphore::new(MAX_CONNECTIONS),
             idle: Mutex::default(),
             is_connected: AtomicBool::new(false),
@@ -63,7 +77,7 @@ impl Pool {
             .expect("the semaphore is never closed");
         Pooled {
             pool: self,
-            connection: locked(&self.idle).pop().map(|(connection, _)| connection),
+            open: locked(&self.idle).pop().map(|(open, _)| open),
             _permit: permit,
         }
     }
@@ -90,9 +104,25 @@ impl Pool {
                 .collect();
             pool.is_connected
                 .fetch_and(unused.is_empty(), Ordering::Relaxed);
-            let closing = unused.into_iter().map(|(connection, _)| connection.close());
+            let closing = unused.into_iter().map(|(open, _)| open.connection.close());
             let _ = timeout(STEP_TIMEOUT, join_all(closing)).await;
         }
+    }
+
+    /// Awaits a write for at most [`STEP_TIMEOUT`], and records if it hangs.
+    async fn write<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
+        let started = Instant::now();
+        let result = self.in_time(step).await;
+        match &result {
+            Err(error) if error.kind() == FailureKind::TimedOut => {
+                let cause = "its writes hang, so the node lets only one through after each pause";
+                let paused = NodeError::new(self.store.label(), FailureKind::Rejected);
+                self.writes
+                    .record_failure(started, paused.with_source(cause));
+            }
+            _ => self.writes.record_harmless(),
+        }
+        result
     }
 
     async fn within<T>(&self, limit: Duration, step: impl Future<Output = Result<T>>) -> Result<T> {
@@ -103,26 +133,28 @@ impl Pool {
 
 impl Pooled<'_> {
     async fn read_within(&mut self, limit: Duration, keys: &[RecordKey]) -> Result<Snapshot> {
-        let mut connection = self.take().await?;
-        let result = self.pool.within(limit, connection.read(keys)).await;
-        self.finish(connection, result)
+        let mut open = self.take().await?;
+        let result = self.pool.within(limit, open.connection.read(keys)).await;
+        self.finish(open, result)
     }
 
     /// Takes the connection out for one step, and opens it if necessary.
-    async fn take(&mut self) -> Result<Connection> {
-        match self.connection.take() {
-            Some(connection) => Ok(connection),
-            None => self.pool.in_time(self.pool.store.connect()).await,
+    async fn take(&mut self) -> Result<Open> {
+        if let Some(open) = self.open.take() {
+            return Ok(open);
         }
+        let connection = self.pool.logins.open().await?;
+        let since = Instant::now();
+        Ok(Open { connection, since })
     }
 
     /// Puts the connection back if the step succeeds.
-    fn finish<T>(&mut self, connection: Connection, result: Result<T>) -> Result<T> {
+    fn finish<T>(&mut self, open: Open, result: Result<T>) -> Result<T> {
         self.pool
             .is_connected
             .store(result.is_ok(), Ordering::Relaxed);
         match result {
-            Ok(_) => self.connection = Some(connection),
+            Ok(_) => self.open = Some(open),
             // The others are probably broken too, or lead to a former primary.
             Err(_) => locked(&self.pool.idle).clear(),
         }
@@ -135,7 +167,7 @@ impl RecordConnection for Pooled<'_> {
     /// The server or the network may have closed a connection while it was idle. Only a read can be
     /// repeated on a new one, and each request begins with a read.
     async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot> {
-        if self.connection.is_some()
+        if self.open.is_some()
             && let Ok(snapshot) = self.read_within(LONGEST_SILENCE, keys).await
         {
             return Ok(snapshot);
@@ -153,36 +185,56 @@ impl RecordConnection for Pooled<'_> {
     }
 
     async fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> Result<bool> {
-        let mut connection = self.take().await?;
-        let result = self.pool.in_time(connection.swap(old, new)).await;
-        self.finish(connection, result)
+        // The swap after a pause needs a new connection, because the old ones may lead to a former
+        // primary. Nothing is written, so the request reads again.
+        let is_outdated = |open: &mut Open| self.pool.writes.has_pause_ended_since(open.since);
+        if self.open.take_if(is_outdated).is_some() {
+            locked(&self.pool.idle).clear();
+            return Ok(false);
+        }
+        self.pool.writes.admit()?;
+        let mut open = self.take().await?;
+        let result = self.pool.write(open.connection.swap(old, new)).await;
+        // No other answer needs a commit.
+        if let Ok(true) = result {
+            self.pool.writes.record_success();
+        }
+        self.finish(open, result)
     }
 
     async fn keys(&mut self, after: Option<&RecordKey>, limit: u32) -> Result<Vec<RecordKey>> {
-        let mut connection = self.take().await?;
-        let result = self.pool.in_time(connection.keys(after, limit)).await;
-        self.finish(connection, result)
+        let mut open = self.take().await?;
+        let result = self.pool.in_time(open.connection.keys(after, limit)).await;
+        self.finish(open, result)
     }
 
     async fn sweep(&mut self, limit: u32) -> Result<u64> {
-        let mut connection = self.take().await?;
-        let result = self.pool.in_time(connection.sweep(limit)).await;
-        self.finish(connection, result)
+        // A sweep can wait, so it never tests whether writes work again.
+        if self.pool.writes.has_failures() {
+            return Ok(0);
+        }
+        let mut open = self.take().await?;
+        let result = self.pool.write(open.connection.sweep(limit)).await;
+        self.finish(open, result)
     }
 }
 
 impl Drop for Pooled<'_> {
     fn drop(&mut self) {
-        if let Some(connection) = self.connection.take() {
-            locked(&self.pool.idle).push((connection, Instant::now()));
+        if let Some(open) = self.open.take() {
+            locked(&self.pool.idle).push((open, Instant::now()));
         }
     }
 }
 
-const MAX_CONNECTIONS: usize = 4;
-
-/// Longer than the stalls of an ordinary day.
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// One silent break of the network can cost a write on each connection, so fewer failures prove
+/// nothing.
+const HANGING_WRITES: Schedule = Schedule {
+    failures: MAX_CONNECTIONS,
+    first: STEP_TIMEOUT,
+    factor: 2,
+    longest: Duration::from_secs(60),
+};
 
 /// When a read gives up on an old connection. With the default TTL, this leaves time to renew a
 /// lock on a new one.

@@ -1,0 +1,102 @@
+//! Pauses between steps that harm the server when they fail: [`Backoff`].
+
+use std::{sync::Mutex, time::Duration};
+
+use redlock_core::{NodeError, locked};
+use tokio::time::Instant;
+
+use crate::session::Result;
+
+/// Spaces out the steps of one kind while they fail. After each pause, it lets one step through.
+///
+/// A pause counts from the start of the previous step. So the time for which that step has hung is
+/// a part of it, and adds no delay after an ordinary stall.
+pub(super) struct Backoff {
+    schedule: Schedule,
+    state: Mutex<State>,
+}
+
+/// When the pauses begin, and how they grow.
+#[derive(Clone, Copy)]
+pub(super) struct Schedule {
+    /// The number of failures without a success that starts the first pause.
+    pub(super) failures: usize,
+    pub(super) first: Duration,
+    /// Each pause is this many times as long as the previous one.
+    pub(super) factor: u32,
+    pub(super) longest: Duration,
+}
+
+#[derive(Default)]
+struct State {
+    /// The failures since the latest success.
+    failures: usize,
+    pause: Option<Pause>,
+}
+
+struct Pause {
+    /// What the steps get that may not start.
+    error: NodeError,
+    length: Duration,
+    /// `None` if the next step may start at once.
+    end: Option<Instant>,
+}
+
+impl Backoff {
+    pub(super) fn new(schedule: Schedule) -> Self {
+        let state = Mutex::default();
+        Self { schedule, state }
+    }
+
+    /// Lets a step start, or returns the error that has caused the current pause.
+    pub(super) fn admit(&self) -> Result<()> {
+        let Some(pause) = &mut locked(&self.state).pause else {
+            return Ok(());
+        };
+        let now = Instant::now();
+        if pause.end.is_some_and(|end| now < end) {
+            return Err(pause.error.clone());
+        }
+        pause.length = (pause.length * self.schedule.factor).min(self.schedule.longest);
+        pause.end = Some(now + pause.length);
+        Ok(())
+    }
+
+    /// Whether a pause has ended after this time, and the step that follows it has not started yet.
+    pub(super) fn has_pause_ended_since(&self, time: Instant) -> bool {
+        let end = locked(&self.state)
+            .pause
+            .as_ref()
+            .and_then(|pause| pause.end);
+        end.is_some_and(|end| time < end && end <= Instant::now())
+    }
+
+    /// Whether a step has failed since the latest success.
+    pub(super) fn has_failures(&self) -> bool {
+        locked(&self.state).failures > 0
+    }
+
+    /// Records a step that has done harm.
+    pub(super) fn record_failure(&self, started: Instant, error: NodeError) {
+        let mut state = locked(&self.state);
+        state.failures += 1;
+        if state.failures >= self.schedule.failures {
+            let length = self.schedule.first;
+            let end = Some(started + length);
+            state.pause.get_or_insert(Pause { error, length, end });
+        }
+    }
+
+    /// Records a step that has done no harm, but has not shown that the problem is gone. The next
+    /// step may start at once.
+    pub(super) fn record_harmless(&self) {
+        if let Some(pause) = &mut locked(&self.state).pause {
+            pause.end = None;
+        }
+    }
+
+    /// Records a step that shows that the problem is gone.
+    pub(super) fn record_success(&self) {
+        *locked(&self.state) = State::default();
+    }
+}

@@ -1,0 +1,107 @@
+//! Opens connections without harm to the server: [`Logins`].
+
+use std::{sync::Arc, time::Duration};
+
+use redlock_core::NodeError;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout},
+};
+
+use super::{
+    MAX_CONNECTIONS, STEP_TIMEOUT,
+    backoff::{Backoff, Schedule},
+    panicked,
+};
+use crate::{
+    session::Result,
+    store::{RecordConnection, RecordStore},
+};
+
+pub(super) type Connection = Box<dyn RecordConnection>;
+
+/// The logins of one node.
+///
+/// A server can hold a login that the client breaks off against the whole host. MySQL blocks the
+/// host after 100 of them. So a login runs to its end even if it is no longer needed.
+pub(super) struct Logins {
+    store: Arc<dyn RecordStore>,
+    unanswered: Backoff,
+    held_against_host: Backoff,
+}
+
+impl Logins {
+    pub(super) fn new(store: Arc<dyn RecordStore>) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            unanswered: Backoff::new(UNANSWERED),
+            held_against_host: Backoff::new(HELD_AGAINST_HOST),
+        })
+    }
+
+    /// Opens a connection within [`STEP_TIMEOUT`]. During a pause, it fails at once.
+    pub(super) async fn open(self: &Arc<Self>) -> Result<Connection> {
+        self.unanswered.admit()?;
+        self.held_against_host.admit()?;
+        let started = Instant::now();
+        let (caller, answer) = oneshot::channel();
+        tokio::spawn(Arc::clone(self).log_in(started, caller));
+
+        let label = self.store.label();
+        match timeout(STEP_TIMEOUT, answer).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) => Err(panicked(label)),
+            Err(_) => {
+                let error = NodeError::timed_out(label, STEP_TIMEOUT);
+                self.unanswered.record_failure(started, error.clone());
+                self.held_against_host.record_harmless();
+                Err(error)
+            }
+        }
+    }
+
+    /// Runs a login to its end, and closes the connection if the caller has given up by then.
+    async fn log_in(
+        self: Arc<Self>,
+        started: Instant,
+        caller: oneshot::Sender<Result<Connection>>,
+    ) {
+        let Ok(result) = timeout(LONGEST_LOGIN, self.store.connect()).await else {
+            // The caller has recorded its timeout long ago.
+            return;
+        };
+        // Even an error shows that logins no longer pile up.
+        self.unanswered.record_success();
+        match &result {
+            Ok(_) => self.held_against_host.record_success(),
+            Err(error) if self.store.is_held_against_host(error) => {
+                self.held_against_host
+                    .record_failure(started, error.clone());
+            }
+            Err(_) => self.held_against_host.record_harmless(),
+        }
+        if let Err(Ok(unwanted)) = caller.send(result) {
+            let _ = timeout(STEP_TIMEOUT, unwanted.close()).await;
+        }
+    }
+}
+
+/// One login at a time is awaited. The pause does not grow, so a server at a new address is soon
+/// found.
+const UNANSWERED: Schedule = Schedule {
+    failures: MAX_CONNECTIONS,
+    first: STEP_TIMEOUT,
+    factor: 1,
+    longest: STEP_TIMEOUT,
+};
+
+/// Only an administrator can end such errors, and each of them brings the host closer to its limit.
+const HELD_AGAINST_HOST: Schedule = Schedule {
+    failures: 1,
+    first: Duration::from_secs(1),
+    factor: 4,
+    longest: Duration::from_secs(300),
+};
+
+/// Limits the sockets that wait for a server that never answers.
+const LONGEST_LOGIN: Duration = Duration::from_secs(300);
