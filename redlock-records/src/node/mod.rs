@@ -1,6 +1,7 @@
 //! Runs the requests of a node on the library's thread: [`RecordNode`].
 
 mod backoff;
+mod extensions;
 mod logins;
 #[cfg(test)]
 mod pause_tests;
@@ -23,7 +24,11 @@ use redlock_core::{
 };
 use tokio::{runtime::Handle, sync::oneshot};
 
-use self::{pool::Pool, turns::Turns};
+use self::{
+    extensions::{Extensions, Place},
+    pool::Pool,
+    turns::Turns,
+};
 use crate::{
     rules::State,
     session::{Result, Session},
@@ -59,6 +64,7 @@ pub struct RecordNode(Arc<Inner>);
 struct Inner {
     pool: Arc<Pool>,
     turns: Turns,
+    extensions: Extensions,
     thread: RuntimeThread,
     /// Starts the task that closes idle connections.
     first_request: Once,
@@ -67,6 +73,9 @@ struct Inner {
     next_sweep: Mutex<Instant>,
 }
 
+/// Receives the result of some work.
+type Caller<T> = oneshot::Sender<Result<T>>;
+
 impl RecordNode {
     /// Creates a node for a store. It connects when a lock needs it.
     #[must_use]
@@ -74,6 +83,7 @@ impl RecordNode {
         Self(Arc::new(Inner {
             pool: Arc::new(Pool::new(Arc::new(store))),
             turns: Turns::default(),
+            extensions: Extensions::default(),
             thread: RuntimeThread::default(),
             first_request: Once::new(),
             id: Mutex::default(),
@@ -83,28 +93,83 @@ impl RecordNode {
 
     /// Runs `work` on the thread, after all earlier work on these resources. Skips it if the caller
     /// has gone by then.
-    async fn run<T: Send + 'static>(
+    async fn run<T: Clone + Send + 'static>(
         &self,
         changes: &[Resource],
         work: impl for<'s> FnOnce(&'s mut Session<'_>) -> BoxFuture<'s, Result<T>> + Send + 'static,
     ) -> Result<T> {
         let thread = self.thread()?;
+        let (caller, answer) = oneshot::channel();
+        thread.spawn(self.line_up(changes, || vec![caller], work));
+        answer.await.map_err(|_| panicked(self.label()))?
+    }
+
+    /// Like [`run`](Self::run), but shares the answer of an equal extension that has not begun.
+    async fn extend(&self, request: &Request) -> Result<Reply> {
+        let thread = self.thread()?;
+        let (caller, answer) = oneshot::channel();
+        if self.0.extensions.join(request, caller) == Place::First {
+            let node = self.clone();
+            let own = request.clone();
+            let callers = move || node.0.extensions.begin(&own);
+            let names = request.resources.as_slice();
+            thread.spawn(self.line_up(names, callers, self.work_of(request)));
+        }
+        answer.await.map_err(|_| panicked(self.label()))?
+    }
+
+    /// Takes a place behind all earlier work on these resources, and returns the task that does
+    /// `work`. That task asks for its `callers` just before it begins.
+    fn line_up<T, C, W>(
+        &self,
+        changes: &[Resource],
+        callers: C,
+        work: W,
+    ) -> impl Future<Output = ()> + use<T, C, W>
+    where
+        T: Clone,
+        C: FnOnce() -> Vec<Caller<T>>,
+        W: for<'s> FnOnce(&'s mut Session<'_>) -> BoxFuture<'s, Result<T>>,
+    {
         let pool = Arc::clone(&self.0.pool);
         let mut turn = self.0.turns.take(changes);
-        let (caller, answer) = oneshot::channel();
-        thread.spawn(async move {
+        async move {
             turn.wait().await;
             let mut connection = pool.get().await;
-            if caller.is_closed() {
+            let callers = callers();
+            if callers.iter().all(Caller::is_closed) {
                 return;
             }
             let mut session = Session::new(pool.store.label(), &mut connection);
             let result = work(&mut session).await;
             let result = result.map_err(|error| error.with_delivery(session.delivery()));
             drop((connection, turn));
-            let _ = caller.send(result);
-        });
-        answer.await.map_err(|_| panicked(self.label()))?
+            for caller in callers {
+                let _ = caller.send(result.clone());
+            }
+        }
+    }
+
+    /// The work that executes a request.
+    fn work_of(
+        &self,
+        request: &Request,
+    ) -> impl for<'s> FnOnce(&'s mut Session<'_>) -> BoxFuture<'s, Result<Reply>> + use<> {
+        let node = self.clone();
+        let request = request.clone();
+        |session| {
+            Box::pin(async move {
+                // Without the identity, a store that is listed twice would have two votes.
+                if node.id().is_none() {
+                    let id = match request.operation {
+                        Operation::Acquire { .. } => Some(session.ensure_identity().await?),
+                        _ => session.identity().await?,
+                    };
+                    node.remember(id);
+                }
+                session.call(&request).await
+            })
+        }
     }
 
     /// Returns the store's time, and the state of each resource.
@@ -192,23 +257,13 @@ impl LockNode for RecordNode {
     }
 
     async fn call(&self, request: &Request) -> Result<Reply> {
-        let node = self.clone();
-        let own = request.clone();
-        self.run(request.resources.as_slice(), |session| {
-            Box::pin(async move {
-                // Without the identity, a store that is listed twice would have two votes.
-                if node.id().is_none() {
-                    let id = match own.operation {
-                        Operation::Acquire { .. } => Some(session.ensure_identity().await?),
-                        _ => session.identity().await?,
-                    };
-                    node.remember(id);
-                }
-                session.call(&own).await
-            })
-        })
-        .await
-        .inspect(|_| self.sweep_if_due())
+        let names = request.resources.as_slice();
+        let reply = match request.operation {
+            Operation::Extend { .. } => self.extend(request).await?,
+            _ => self.run(names, self.work_of(request)).await?,
+        };
+        self.sweep_if_due();
+        Ok(reply)
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState> {

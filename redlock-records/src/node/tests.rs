@@ -16,7 +16,7 @@ use tokio::{task::yield_now, time::sleep};
 use super::*;
 use crate::{
     Record, RecordKey, Snapshot,
-    fixtures::{RELEASE, Table, acquire, closed, extend, name, request},
+    fixtures::{RELEASE, TTL, Table, acquire, closed, extend, name, request},
 };
 
 #[derive(Clone, Default)]
@@ -73,8 +73,9 @@ impl RecordStore for Store {
 impl RecordConnection for Store {
     async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot> {
         self.0.reads.fetch_add(1, SeqCst);
+        let snapshot = self.table().read(keys);
         suffer(&self.0.read_faults).await?;
-        Ok(self.table().read(keys))
+        Ok(snapshot)
     }
 
     async fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> Result<bool> {
@@ -122,14 +123,8 @@ async fn used_node() -> (RecordNode, Store) {
 #[tokio::test]
 async fn a_release_waits_for_its_dropped_acquire_and_other_names_do_not() {
     let (node, store) = used_node().await;
-    let (begun, has_begun) = oneshot::channel();
-    let (resume, resumed) = oneshot::channel();
-    store.fail_swap(Fault::Pause(begun, resumed));
     let attempt = request("ab", "mine", acquire(None));
-    tokio::select! {
-        _ = node.call(&attempt) => panic!("the swap is paused"),
-        _ = has_begun => {}
-    }
+    let resume = pause_in_swap(&store, &mut node.call(&attempt)).await;
     // A request that is dropped while it waits must not let the next one pass.
     let of_second = request("b", "mine", RELEASE);
     assert!(poll!(node.call(&of_second)).is_pending());
@@ -142,6 +137,63 @@ async fn a_release_waits_for_its_dropped_acquire_and_other_names_do_not() {
     }
     resume.send(()).unwrap();
     assert_eq!(release.await.unwrap().vote, Vote::granted());
+}
+
+/// Lets a request wait in the middle of its swap, until the result is sent.
+async fn pause_in_swap<F: Future + Unpin>(store: &Store, call: &mut F) -> oneshot::Sender<()> {
+    let (begun, has_begun) = oneshot::channel();
+    let (resume, resumed) = oneshot::channel();
+    store.fail_swap(Fault::Pause(begun, resumed));
+    tokio::select! {
+        _ = call => panic!("the swap is paused"),
+        _ = has_begun => resume,
+    }
+}
+
+#[tokio::test]
+async fn equal_extensions_that_wait_in_line_need_one_read() {
+    let (node, store) = used_node().await;
+    let attempt = request("a", "mine", acquire(None));
+    let resume = pause_in_swap(&store, &mut node.call(&attempt)).await;
+    let mine = request("a", "mine", extend());
+    let theirs = request("a", "theirs", extend());
+    // The others must not depend on the caller that has come first.
+    assert!(poll!(node.call(&mine)).is_pending());
+    let mut renewals = try_join_all((0..10).map(|_| node.call(&mine)));
+    assert!(poll!(&mut renewals).is_pending());
+    let mut of_other = node.call(&theirs);
+    assert!(poll!(&mut of_other).is_pending());
+
+    let reads = store.0.reads.load(SeqCst);
+    resume.send(()).unwrap();
+    for reply in renewals.await.unwrap() {
+        assert_eq!(reply.vote, Vote::granted());
+    }
+    assert_ne!(of_other.await.unwrap().vote, Vote::granted());
+    assert_eq!(store.0.reads.load(SeqCst) - reads, 2, "one for each token");
+}
+
+#[tokio::test]
+async fn an_extension_shares_no_answer_whose_read_began_before_its_call() {
+    let (node, store) = used_node().await;
+    let renewal = request("z", "first", extend());
+    let (begun, has_begun) = oneshot::channel();
+    let (resume, resumed) = oneshot::channel();
+    store.fail_read(Fault::Pause(begun, resumed));
+    let mut earlier = node.call(&renewal);
+    assert!(poll!(&mut earlier).is_pending());
+    has_begun.await.unwrap();
+
+    store.table().advance(TTL / 2);
+    let mut later = node.call(&renewal);
+    assert!(poll!(&mut later).is_pending());
+    resume.send(()).unwrap();
+    assert_eq!(earlier.await.unwrap().vote, Vote::granted());
+    assert_eq!(later.await.unwrap().vote, Vote::granted());
+    let KeyState::Held { remaining, .. } = node.inspect(&name("z")).await.unwrap() else {
+        panic!("the lock is gone");
+    };
+    assert_eq!(remaining, Some(TTL));
 }
 
 #[tokio::test]
