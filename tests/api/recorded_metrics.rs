@@ -33,7 +33,7 @@ fn run_scenario(observer: Arc<dyn Observer>) {
 
 async fn scenario(observer: Arc<dyn Observer>) {
     let nodes = ["a", "b", "c"].map(MemoryNode::named);
-    nodes[0].disable(Capability::Notifications);
+    nodes[0].forbid_notifications();
     nodes[1].report_uptime();
     let builder = Redlock::builder()
         .nodes(nodes.clone())

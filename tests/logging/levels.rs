@@ -294,7 +294,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 fn each_warning_about_a_node_is_logged_once() {
     let lines = log(LevelFilter::INFO, async |nodes, redlock| {
         nodes[0].report_uptime();
-        nodes[1].disable(Capability::Notifications);
+        nodes[1].forbid_notifications();
         for _ in 0..3 {
             let lease = redlock.lock("job").await.unwrap().into_lease();
             redlock.lock("job").timeout(TTL / 10).await.unwrap_err();

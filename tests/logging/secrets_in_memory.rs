@@ -19,7 +19,7 @@ use tracing::subscriber::DefaultGuard;
 async fn events_show_no_token() {
     let setup = Setup::new();
     setup.memory(0).report_uptime();
-    setup.memory(1).disable(Capability::Notifications);
+    setup.memory(1).forbid_notifications();
     setup.memory(2).forbid_notifications();
     let redlock = setup.redlock();
 

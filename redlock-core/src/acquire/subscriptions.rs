@@ -48,7 +48,9 @@ impl Subscriptions {
         let can_notify = |index: &usize| nodes[*index].info().supports(Capability::Notifications);
         let pending: NodeSet = (0..nodes.count()).filter(can_notify).collect();
         for index in nodes.quorum.all().difference(pending).iter() {
-            nodes.warn_if_silent(index, None);
+            if nodes[index].info().has_unused_notifications() {
+                nodes.warn_if_silent(index, None);
+            }
         }
         let events = pending
             .iter()

@@ -153,7 +153,7 @@ async fn a_waiter_tries_again_after_it_has_resubscribed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_notifications_the_retry_policy_applies_and_there_is_one_warning_per_node() {
+async fn without_notifications_the_retry_policy_applies_and_only_a_node_that_could_notify_warns() {
     let nodes = Nodes::new(3);
     nodes.memory(0).disable(Capability::Notifications);
     nodes.memory(1).forbid_notifications();
@@ -192,13 +192,9 @@ async fn without_notifications_the_retry_policy_applies_and_there_is_one_warning
         .await
         .unwrap_err();
     let warnings = log.take();
-    assert_eq!(warnings.len(), 2, "{warnings:?}");
-    assert_eq!(
-        warnings[0],
-        "a does not report releases, so waiting takes longer"
-    );
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(
-        warnings[1].starts_with("b does not report releases, so waiting takes longer: "),
+        warnings[0].starts_with("b does not report releases, so waiting takes longer: "),
         "{warnings:?}"
     );
 }

@@ -8,9 +8,10 @@ use redis::{
 };
 use redlock_core::{LockNode, Refusal, Vote};
 use redlock_testkit::NodeExt;
-use redlocks::{adapter::Durability, redis_rs::RedisNode};
+use redlocks::{Redlock, adapter::Durability, redis_rs::RedisNode};
 use redlocks_tests::{
     adapter::{PATIENCE, clients::redis_client, patient},
+    secrets::Transcript,
     server::Server,
 };
 
@@ -25,6 +26,28 @@ async fn manager(server: &Server) -> ConnectionManager {
         .get_connection_manager_with_config(config)
         .await
         .unwrap()
+}
+
+#[tokio::test]
+async fn a_waiter_warns_if_its_node_lacks_a_client_for_notifications() {
+    let server = Server::start().unwrap();
+    let transcript = Transcript::default();
+    let node = patient(RedisNode::new(manager(&server).await).unwrap());
+    let builder = Redlock::builder().ttl(HOUR).node_timeout(PATIENCE);
+    let redlock = builder.node(node).observer(transcript.clone());
+    let redlock = redlock.build().unwrap();
+    server
+        .cmd::<()>(&["SET", "r", "another", "EX", "3600"])
+        .unwrap();
+    let waiter = redlock.lock("r").into_future();
+    let release = async {
+        while server.calls("set").unwrap() < 3 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        server.cmd::<()>(&["DEL", "r"]).unwrap();
+    };
+    tokio::join!(waiter, release).0.unwrap();
+    transcript.check(&["does not report releases"]);
 }
 
 #[tokio::test]
