@@ -7,17 +7,15 @@ mod node_info;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use redlocks::records::RecordNode;
 use serde_json::Value;
 
 use self::{checks::run_checks, node_info::NodeInfo};
 use crate::{
     args::{Common, Doctor},
     finding::{Finding, Severity},
-    mysql,
     nodes::{
-        NodeConfig, builder, configs, postgres_node, redis_node, timeout, with_safety_settings,
-        with_strict,
+        NodeConfig, builder, configs, postgres_node, record_node, redis_node, timeout,
+        with_safety_settings, with_strict,
     },
     outcome::{ExitCode, Outcome},
 };
@@ -109,10 +107,9 @@ async fn read_node(
             let info = database::read_postgres(&plain, prefix, timeout).await;
             info.check_settings(database::connect(&configured)).await
         }
-        NodeConfig::MySql(store) => {
-            let plain = RecordNode::new(store.clone());
-            let configured = mysql::node(common, store);
-            let info = database::read_mysql(&plain).await;
+        NodeConfig::Records(config) => {
+            let info = database::read_records(&config).await;
+            let configured = record_node(common, config.node);
             info.check_settings(database::connect(&configured)).await
         }
     })

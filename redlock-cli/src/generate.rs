@@ -8,7 +8,7 @@ use redlocks::postgres::PostgresNode;
 
 use crate::{
     args::{Cli, Common, Completions, Manual},
-    nodes::{NodeConfig, configs},
+    nodes::{NodeConfig, RecordsConfig, configs},
     outcome::{ExitCode, Outcome},
 };
 
@@ -18,8 +18,11 @@ pub(crate) fn sql(common: &Common) -> Result<Outcome, Outcome> {
             NodeConfig::Postgres(config) => PostgresNode::new(*config)
                 .map_err(Outcome::usage)?
                 .setup_sql(),
-            NodeConfig::MySql(store) => store.setup_sql(),
-            NodeConfig::Redis(_) => continue,
+            NodeConfig::Records(RecordsConfig {
+                setup_sql: Some(sql),
+                ..
+            }) => sql,
+            NodeConfig::Records(_) | NodeConfig::Redis(_) => continue,
         };
         return Ok(generated(sql.as_bytes()));
     }

@@ -1,12 +1,8 @@
-//! Applies the options of the command to a MySQL node.
+//! Applies the options of the command to a MySQL URL.
 
 use std::error::Error;
 
-use redlocks::{
-    mysql::MySqlStore,
-    node::{FailureKind, NodeError, NodeInfo, async_trait},
-    records::{RecordConnection, RecordNode, RecordStore},
-};
+use redlocks::mysql::MySqlStore;
 use url::Url;
 
 use crate::args::Common;
@@ -35,15 +31,6 @@ pub(crate) fn store(common: &Common, url: &str) -> Result<MySqlStore, Box<dyn Er
     Ok(MySqlStore::open(url)?)
 }
 
-/// Returns a node with `--strict` applied. It has no quarantine, because its locks are on disk.
-pub(crate) fn node(common: &Common, store: MySqlStore) -> RecordNode {
-    if common.strict {
-        RecordNode::new(StrictStore(store))
-    } else {
-        RecordNode::new(store)
-    }
-}
-
 /// Whether the driver checks the server's certificate. In other modes, it ignores the authority.
 fn verifies_server(url: &Url) -> bool {
     let modes = url
@@ -52,30 +39,4 @@ fn verifies_server(url: &Url) -> bool {
     modes
         .last()
         .is_some_and(|(_, mode)| mode.to_ascii_lowercase().starts_with("verify_"))
-}
-
-/// A store that rejects a server with risks.
-struct StrictStore(MySqlStore);
-
-#[async_trait]
-impl RecordStore for StrictStore {
-    fn label(&self) -> &str {
-        self.0.label()
-    }
-
-    async fn connect(&self) -> Result<Box<dyn RecordConnection>, NodeError> {
-        // The store finds the risks while it connects.
-        let connection = self.0.connect().await?;
-        let info = self.info();
-        let Some((_, risk)) = info.risks().next() else {
-            return Ok(connection);
-        };
-        connection.close().await;
-        let cause = format!("--strict rejects it, because it {risk}");
-        Err(NodeError::new(self.label(), FailureKind::Misconfigured).with_source(cause))
-    }
-
-    fn info(&self) -> NodeInfo {
-        self.0.info()
-    }
 }

@@ -5,9 +5,9 @@ use std::{env, fmt::Display, fs, path::Path, time::Duration};
 use redlocks::{
     IntoUrls, Redlock, RedlockBuilder, StoreKind,
     adapter::NodeUrl,
-    mysql::MySqlStore,
     node::Ttl,
     postgres::{PostgresConfig, PostgresNode},
+    records::RecordNode,
     redis_rs::{
         RedisConfig, RedisNode,
         redis::{ClientTlsConfig, TlsCertificates},
@@ -21,7 +21,15 @@ use crate::{args::Common, mysql, outcome::Outcome};
 pub(crate) enum NodeConfig {
     Redis(Box<RedisConfig>),
     Postgres(Box<PostgresConfig>),
-    MySql(MySqlStore),
+    Records(RecordsConfig),
+}
+
+/// A node for any store of records.
+pub(crate) struct RecordsConfig {
+    /// Without the strict setting.
+    pub(crate) node: RecordNode,
+    /// The SQL that creates the store's table, if it has one.
+    pub(crate) setup_sql: Option<String>,
 }
 
 /// Reads the URL of each node. Its scheme selects the kind of server.
@@ -35,7 +43,10 @@ pub(crate) fn configs(common: &Common) -> Result<Vec<NodeConfig>, Outcome> {
             StoreKind::MySql => {
                 let store =
                     mysql::store(common, url).map_err(|error| invalid_node(index, error))?;
-                NodeConfig::MySql(store)
+                NodeConfig::Records(RecordsConfig {
+                    setup_sql: Some(store.setup_sql()),
+                    node: RecordNode::new(store),
+                })
             }
         };
         configs.push(config);
@@ -86,6 +97,11 @@ pub(crate) fn with_strict(common: &Common, config: PostgresConfig) -> PostgresCo
     }
 }
 
+/// Applies `--strict` to a node on records. It has no quarantine either.
+pub(crate) fn record_node(common: &Common, node: RecordNode) -> RecordNode {
+    if common.strict { node.strict() } else { node }
+}
+
 /// Returns a builder with the nodes, for locks with this TTL.
 pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, Outcome> {
     let timeout = timeout(common, ttl);
@@ -102,7 +118,7 @@ pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, 
                 let config = with_strict(common, *config).without_notifications();
                 builder.node(postgres_node(config, timeout)?)
             }
-            NodeConfig::MySql(store) => builder.node(mysql::node(common, store)),
+            NodeConfig::Records(config) => builder.node(record_node(common, config.node)),
         };
     }
     Ok(builder.key_prefix(common.key_prefix.as_deref().unwrap_or_default()))

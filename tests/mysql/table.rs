@@ -6,7 +6,7 @@ use futures::{
 };
 use redlocks::{
     mysql::MySqlStore,
-    node::{LockNode, Vote},
+    node::{FailureKind, LockNode, Vote},
     records::RecordStore,
 };
 use redlocks_tests::mysql::{MySql, MySqlOptions};
@@ -167,7 +167,7 @@ async fn a_locked_row_does_not_delay_other_names() {
 }
 
 #[tokio::test]
-async fn unsafe_settings_are_reported_as_risks() {
+async fn unsafe_settings_are_risks_that_a_strict_node_rejects() {
     let options = MySqlOptions::new()
         .set("log_bin", "binlog")
         .set("sync_binlog", "1");
@@ -189,5 +189,9 @@ async fn unsafe_settings_are_reported_as_risks() {
         assert_eq!(acquire(&node, "r", "mine").await.unwrap(), Vote::granted());
         let kinds: Vec<_> = node.info().risks().map(|(kind, _)| kind).collect();
         assert_eq!(kinds, expected, "{change}");
+
+        let strict = acquire(&node.strict(), "r", "mine").await;
+        let expected = expected.first().map(|_| FailureKind::Misconfigured);
+        assert_eq!(strict.err().map(|error| error.kind()), expected, "{change}");
     }
 }

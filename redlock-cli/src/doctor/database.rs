@@ -1,16 +1,15 @@
-//! Collects the [`NodeInfo`] of a PostgreSQL or MySQL node. The node must not have the strict
-//! setting, so that a risky server is still examined.
+//! Collects the [`NodeInfo`] of a node on PostgreSQL or on records. The node must not have the
+//! strict setting, so that a risky server is still examined.
 
 use std::time::{Duration, Instant};
 
 use redlocks::{
     node::{FailureKind, LockNode, NodeError, Resource},
     postgres::PostgresNode,
-    records::RecordNode,
 };
 
 use super::node_info::{NodeInfo, PINGS, test_lock};
-use crate::finding::Kind;
+use crate::{finding::Kind, nodes::RecordsConfig};
 
 pub(super) async fn read_postgres(
     node: &PostgresNode,
@@ -36,18 +35,23 @@ pub(super) async fn read_postgres(
     found
 }
 
-/// Takes no test lock, because its records would stay in the table. Connecting checks the columns
-/// and the privileges.
-pub(super) async fn read_mysql(node: &RecordNode) -> NodeInfo {
+/// Takes no test lock, because its records would stay in the store. Connecting checks what the store
+/// can check without a write, such as the columns of a table and the privileges.
+pub(super) async fn read_records(config: &RecordsConfig) -> NodeInfo {
+    let node = &config.node;
     if let Err(error) = connect(node).await {
         return unusable(node, &error);
     }
     let mut found = examine(node).await;
-    // The first lock gives the table its identity.
+    // The first lock gives the store its identity.
     if node.info().server_id().is_none() {
-        let text = "it has never stored a lock, so run `doctor` again after the first one: that \
-                    lock creates the table if it is missing, and `redlock sql` prints the SQL";
-        found.lock_test.push((Kind::NoTable, text.to_owned()));
+        let mut text =
+            "it has never stored a lock, so run `doctor` again after the first one".to_owned();
+        if config.setup_sql.is_some() {
+            text +=
+                ": that lock creates the table if it is missing, and `redlock sql` prints the SQL";
+        }
+        found.lock_test.push((Kind::NoTable, text));
     }
     found
 }

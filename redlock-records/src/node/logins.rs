@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use redlock_core::NodeError;
+use redlock_core::{FailureKind, NodeError};
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout},
@@ -20,20 +20,29 @@ use crate::{
 
 pub(super) type Connection = Box<dyn RecordConnection>;
 
+/// What a node does with a server that has [risks](RecordStore::info).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Risks {
+    Accept,
+    Reject,
+}
+
 /// The logins of one node.
 ///
 /// A server can hold a login that the client breaks off against the whole host. MySQL blocks the
 /// host after 100 of them. So a login runs to its end even if it is no longer needed.
 pub(super) struct Logins {
     store: Arc<dyn RecordStore>,
+    risks: Risks,
     unanswered: Backoff,
     held_against_host: Backoff,
 }
 
 impl Logins {
-    pub(super) fn new(store: Arc<dyn RecordStore>) -> Arc<Self> {
+    pub(super) fn new(store: Arc<dyn RecordStore>, risks: Risks) -> Arc<Self> {
         Arc::new(Self {
             store,
+            risks,
             unanswered: Backoff::new(UNANSWERED),
             held_against_host: Backoff::new(HELD_AGAINST_HOST),
         })
@@ -66,7 +75,7 @@ impl Logins {
         started: Instant,
         caller: oneshot::Sender<Result<Connection>>,
     ) {
-        let Ok(result) = timeout(LONGEST_LOGIN, self.store.connect()).await else {
+        let Ok(result) = timeout(LONGEST_LOGIN, self.connect()).await else {
             // The caller has recorded its timeout long ago.
             return;
         };
@@ -83,6 +92,20 @@ impl Logins {
         if let Err(Ok(unwanted)) = caller.send(result) {
             let _ = timeout(STEP_TIMEOUT, unwanted.close()).await;
         }
+    }
+
+    async fn connect(&self) -> Result<Connection> {
+        // The store finds the risks while it connects.
+        let connection = self.store.connect().await?;
+        if self.risks == Risks::Reject
+            && let Some((_, risk)) = self.store.info().risks().next()
+        {
+            connection.close().await;
+            let cause = format!("the strict setting rejects it, because it {risk}");
+            let error = NodeError::new(self.store.label(), FailureKind::Misconfigured);
+            return Err(error.with_source(cause));
+        }
+        Ok(connection)
     }
 }
 

@@ -26,6 +26,7 @@ use tokio::{runtime::Handle, sync::oneshot};
 
 use self::{
     extensions::{Extensions, Place},
+    logins::Risks,
     pool::Pool,
     turns::Turns,
 };
@@ -80,8 +81,22 @@ impl RecordNode {
     /// Creates a node for a store. It connects when a lock needs it.
     #[must_use]
     pub fn new(store: impl RecordStore) -> Self {
+        Self::on(Pool::new(Arc::new(store), Risks::Accept))
+    }
+
+    /// Rejects a server whose settings are [risky](RecordStore::info), instead of logging a warning.
+    ///
+    /// A rejected server does not vote. If no majority is left, calls fail at once with the reason.
+    /// The settings are checked for each new connection. The result shares no connections with
+    /// earlier clones of this node.
+    #[must_use]
+    pub fn strict(self) -> Self {
+        Self::on(Pool::new(Arc::clone(&self.0.pool.store), Risks::Reject))
+    }
+
+    fn on(pool: Pool) -> Self {
         Self(Arc::new(Inner {
-            pool: Arc::new(Pool::new(Arc::new(store))),
+            pool: Arc::new(pool),
             turns: Turns::default(),
             extensions: Extensions::default(),
             thread: RuntimeThread::default(),

@@ -146,7 +146,7 @@ impl Process {
         server.set(health);
         let address = Address(Arc::new(Mutex::new(server.clone())));
         Self {
-            pool: Pool::new(Arc::new(address.clone())),
+            pool: Pool::new(Arc::new(address.clone()), Risks::Accept),
             address,
             server,
             names: AtomicUsize::new(0),

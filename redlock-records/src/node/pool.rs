@@ -18,7 +18,7 @@ use tokio::{
 use super::{
     MAX_CONNECTIONS, STEP_TIMEOUT,
     backoff::{Backoff, Schedule},
-    logins::{Connection, Logins},
+    logins::{Connection, Logins, Risks},
 };
 use crate::{
     session::Result,
@@ -56,9 +56,9 @@ pub(super) struct Pooled<'a> {
 }
 
 impl Pool {
-    pub(super) fn new(store: Arc<dyn RecordStore>) -> Self {
+    pub(super) fn new(store: Arc<dyn RecordStore>, risks: Risks) -> Self {
         Self {
-            logins: Logins::new(Arc::clone(&store)),
+            logins: Logins::new(Arc::clone(&store), risks),
             store,
             writes: Backoff::new(HANGING_WRITES),
             permits: Semaphore::new(MAX_CONNECTIONS),

@@ -292,7 +292,7 @@ async fn a_lock_starts_a_sweep_of_all_old_records() {
 #[tokio::test(start_paused = true)]
 async fn a_silent_connection_is_replaced() {
     let store = Store::default();
-    let pool = Pool::new(Arc::new(store.clone()));
+    let pool = Pool::new(Arc::new(store.clone()), Risks::Accept);
     pool.get().await.read(&[]).await.unwrap();
     store.fail_read(Fault::Hang);
     let start = tokio::time::Instant::now();
@@ -304,7 +304,7 @@ async fn a_silent_connection_is_replaced() {
 #[tokio::test(start_paused = true)]
 async fn a_new_connection_that_fails_is_followed_by_a_pause() {
     let store = Store::default();
-    let pool = Pool::new(Arc::new(store.clone()));
+    let pool = Pool::new(Arc::new(store.clone()), Risks::Accept);
     store.fail_read(Fault::Hang);
     let start = tokio::time::Instant::now();
     for _ in 0..10 {
@@ -331,7 +331,7 @@ async fn a_thousand_callers_connect_with_at_most_four_reads() {
 #[tokio::test(start_paused = true)]
 async fn only_idle_connections_are_closed() {
     let store = Store::default();
-    let pool = Arc::new(Pool::new(Arc::new(store.clone())));
+    let pool = Arc::new(Pool::new(Arc::new(store.clone()), Risks::Accept));
     let closer = tokio::spawn(Pool::close_idle_connections(Arc::downgrade(&pool)));
     let read = async || pool.get().await.read(&[]).await.unwrap();
     tokio::join!(read(), read(), read());
