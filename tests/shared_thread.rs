@@ -12,18 +12,25 @@ use std::{thread, time::Duration};
 
 use futures::future::join_all;
 use redlocks::{Redlock, Renewal, blocking, postgres::PostgresNode, redis_rs::RedisNode};
-use redlocks_tests::{server::Server, store::Store};
+use redlocks_tests::{
+    on_each_store,
+    server::Server,
+    store::{Kind, Store},
+};
 use tokio::runtime::Builder;
 
 use self::thread_support::{SECOND, count, our_threads, wait_until, warnings_of};
+
+/// A node on records has no backup connection, because all its requests run on the thread.
+const WITH_BACKUP_CONNECTIONS: [Kind; 2] = [Kind::Redis, Kind::Postgres];
 
 #[test]
 #[ignore = "slow"]
 fn four_hundred_clients_of_a_node_keep_their_locks_with_one_thread_and_one_more_connection() {
     const TTL: Duration = Duration::from_secs(20);
     let warnings = warnings_of(async {
-        let stores = Store::both().unwrap();
-        let connections = || stores.each_ref().map(|store| store.connections().unwrap());
+        let stores = WITH_BACKUP_CONNECTIONS.map(Kind::start);
+        let connections = || stores.each_ref().map(Store::connections);
         let builders = [
             Redlock::builder().node(RedisNode::open(stores[0].url()).unwrap()),
             Redlock::builder().node(PostgresNode::open(stores[1].url()).unwrap()),
@@ -59,22 +66,23 @@ fn four_hundred_clients_of_a_node_keep_their_locks_with_one_thread_and_one_more_
 fn a_thousand_clients_leave_no_connection() {
     warnings_of(async {
         // PostgreSQL starts a process for each connection, so it gets fewer of the clients.
-        for (store, clients) in Store::both().unwrap().iter().zip([1_000, 50]) {
+        for (store, clients) in WITH_BACKUP_CONNECTIONS
+            .map(Kind::start)
+            .iter()
+            .zip([1_000, 50])
+        {
             for number in 0..clients {
                 let redlock = redlocks::open(store.url()).unwrap();
                 let lock = redlock.lock(number.to_string());
                 let guard = lock.renewal(Renewal::every(SECOND / 10)).await.unwrap();
                 assert_eq!(our_threads(), 1);
                 // The first client is blocked until its thread has connected too.
-                while number == 0 && store.connections().unwrap() < 2 {
+                while number == 0 && store.connections() < 2 {
                     guard.check().unwrap();
                     thread::sleep(SECOND / 100);
                 }
             }
-            wait_until("all connections close", || {
-                store.connections().unwrap() == 0
-            })
-            .await;
+            wait_until("all connections close", || store.connections() == 0).await;
         }
     });
 }
@@ -98,25 +106,20 @@ fn blocking_and_async_clients_share_a_thread_that_outlives_their_connections() {
     });
 }
 
+on_each_store!(sync a_shared_node_keeps_its_connection_when_the_last_client_is_gone);
 /// Each runtime ends before its release. So the thread sends that, and opens the node's connection.
-#[test]
-fn a_shared_node_keeps_its_connection_when_the_last_client_is_gone() {
+fn a_shared_node_keeps_its_connection_when_the_last_client_is_gone(kind: Kind) {
     warnings_of(async {
-        let stores = Store::both().unwrap();
-        let builders = [
-            Redlock::builder().node(RedisNode::open(stores[0].url()).unwrap()),
-            Redlock::builder().node(PostgresNode::open(stores[1].url()).unwrap()),
-        ];
-        for builder in builders {
-            let call = move |number: u32| {
-                let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-                runtime.block_on(async {
-                    let redlock = builder.clone().build().unwrap();
-                    let guard = redlock.lock(number.to_string()).try_acquire().await;
-                    drop(guard.unwrap().unwrap());
-                });
-            };
-            thread::spawn(|| (0..50).for_each(call)).join().unwrap();
-        }
+        let store = kind.start();
+        let builder = redlocks::builder(store.url()).unwrap();
+        let call = move |number: u32| {
+            let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(async {
+                let redlock = builder.clone().build().unwrap();
+                let guard = redlock.lock(number.to_string()).try_acquire().await;
+                drop(guard.unwrap().unwrap());
+            });
+        };
+        thread::spawn(|| (0..50).for_each(call)).join().unwrap();
     });
 }

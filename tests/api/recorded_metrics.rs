@@ -13,7 +13,7 @@ use metrics_util::{
 use redlock_testkit::{MemoryNode, NodeExt};
 use redlocks::{
     Redlock,
-    node::{Capability, Resource, Token, Ttl},
+    node::{Resource, Token, Ttl},
     observe::{MetricsObserver, Observer},
 };
 use redlocks_tests::FLUSH_LIMIT;

@@ -9,7 +9,7 @@ use std::{
 use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind, SimRandom};
 use redlocks::{
     Redlock, Renewal,
-    node::{Capability, Delivery, FailureKind, Resource},
+    node::{Delivery, FailureKind, Resource},
     runtime::TokioRuntime,
 };
 use tokio::time::sleep;

@@ -6,11 +6,7 @@ use futures::{FutureExt, StreamExt};
 use redlock_testkit::{
     CacheFault, Fault, FaultyNode, MemoryCache, MemoryNode, RequestKind, SimRandom,
 };
-use redlocks::{
-    Error, Redlock, Renewal, Retry,
-    node::{Capability, Resource},
-    runtime::TokioRuntime,
-};
+use redlocks::{Error, Redlock, Renewal, Retry, node::Resource, runtime::TokioRuntime};
 use redlocks_tests::{FLUSH_LIMIT, secrets::Transcript};
 use tokio::time::{advance, sleep, timeout};
 use tracing::subscriber::DefaultGuard;

@@ -18,13 +18,14 @@ use redlocks::{
     },
     mysql::MySqlStore,
     node::{Resource, Token, Ttl},
-    records::RecordNode,
     redis_rs::{RedisConfig, RedisConnection, RedisNode, deadpool_redis, redis},
 };
 use redlocks_tests::{
     mysql::{MySql, MySqlOptions},
+    on_each_store,
     secrets::Transcript,
     server::{Answer, Cluster, FakeServer, Options, Sentinel, Server},
+    store::{self, Kind},
 };
 use tracing::subscriber::DefaultGuard;
 
@@ -333,28 +334,44 @@ async fn clients_and_pools_of_fred_show_no_secret() {
     }
 }
 
+on_each_store!(a_store_that_works_or_dies_shows_no_secret);
+async fn a_store_that_works_or_dies_shows_no_secret(kind: Kind) {
+    let store = kind.start();
+    let search = Search::start();
+    search.use_store(&store.url()).await;
+    search.check(&["Acquired {", "Released {"]);
+    store.kill();
+    search.use_store(&store.url()).await;
+    search.check(&["Unreachable"]);
+}
+
+on_each_store!(a_wrong_password_or_url_shows_no_secret);
+async fn a_wrong_password_or_url_shows_no_secret(kind: Kind) {
+    let store = kind.start();
+    let with_password = |password| store.url().replace(store::PASSWORD, password);
+    let search = Search::start();
+    search.use_store(&with_password("wrong-secret")).await;
+    search.check(&["Misconfigured"]);
+    let invalid = redlocks::open(with_password("a/secret"));
+    search.transcript.error(&invalid.unwrap_err());
+    search.check(&["URL"]);
+}
+
 #[tokio::test]
 async fn mysql_and_its_driver_show_no_secret() {
     let options = MySqlOptions::new().set("innodb_flush_log_at_trx_commit", "2");
-    let mut server = options.start().unwrap();
+    let server = options.start().unwrap();
     let user = "CREATE USER app IDENTIFIED BY 'a/secret'; GRANT ALL ON shop.* TO app";
     server.sql(user).unwrap();
     let url = server.url_of("app", "a%2Fsecret");
     let driver = record_log_of_the_librarys_thread().await;
     let search = Search::start();
 
-    search.use_mysql(&url).await;
-    search.check(&["Acquired {", "Released {", "innodb_flush_log_at_trx_commit"]);
-    search
-        .use_mysql(&server.url_of("app", "wrong-secret"))
-        .await;
-    search.check(&["Access denied"]);
-    search.use_mysql(&format!("{url}?ssl-mode=required")).await;
+    search.transcript.debug(&MySqlStore::open(&url).unwrap());
+    search.use_store(&url).await;
+    search.check(&["innodb_flush_log_at_trx_commit"]);
+    search.use_store(&format!("{url}?ssl-mode=required")).await;
     search.check(&["TLS"]);
-    search
-        .transcript
-        .result(&redlocks::open(server.url_of("app", "a/secret")));
-    search.check(&["URL"]);
     // A record of another version contains a token too.
     let unknown = "CONCAT('redlocks2 r held,', REPEAT('89abcdef', 5))";
     for (fault, expected) in [
@@ -365,12 +382,9 @@ async fn mysql_and_its_driver_show_no_secret() {
         ("SET GLOBAL read_only = 1", "read-only"),
     ] {
         server.sql(fault).unwrap();
-        search.use_mysql(&url).await;
+        search.use_store(&url).await;
         search.check(&[expected]);
     }
-    server.kill();
-    search.use_mysql(&url).await;
-    search.check(&["Unreachable"]);
 
     // The driver logs no statements. Otherwise, the search would find the name of this table.
     let server = MySql::start().unwrap();
@@ -424,7 +438,7 @@ impl Search {
         }
         self.use_cache(&ServerCache::on(node.clone())).await;
 
-        let builder = self.builder().node(node.clone());
+        let builder = self.with_settings(Redlock::builder().node(node.clone()));
         self.transcript.debug(&builder);
         let redlock = builder.build().unwrap();
         self.use_locks(&redlock).await;
@@ -432,10 +446,10 @@ impl Search {
         self.transcript.debug(&(redlock, node));
     }
 
-    async fn use_mysql(&self, url: &str) {
-        let store = MySqlStore::open(url).unwrap();
-        let builder = self.builder().node(RecordNode::new(store.clone()));
-        self.transcript.debug(&(store, &builder));
+    /// Uses the node that `redlocks::open` creates.
+    async fn use_store(&self, url: &str) {
+        let builder = self.with_settings(redlocks::builder(url).unwrap());
+        self.transcript.debug(&builder);
         let redlock = builder.build().unwrap();
         self.use_locks(&redlock).await;
         self.use_lease(&redlock, Resource::new(RESOURCE).unwrap())
@@ -480,8 +494,8 @@ impl Search {
         self.transcript.debug(&redlock.release(&lease).await);
     }
 
-    fn builder(&self) -> RedlockBuilder {
-        Redlock::builder()
+    fn with_settings(&self, builder: RedlockBuilder) -> RedlockBuilder {
+        builder
             .ttl(TTL)
             .node_timeout(PATIENCE)
             .observer(self.transcript.clone())

@@ -7,7 +7,7 @@ use redlocks::node::{FailureKind, LockNode, Vote};
 use redlocks_tests::mysql::{MySql, MySqlOptions};
 use tokio::time::sleep;
 
-use crate::support::{LONG, MS, acquire, begin_with, key, open, redlock, user_with, wait_until};
+use crate::support::{LONG, MS, acquire, begin_with, key_of, open, redlock, user_with, wait_until};
 
 #[tokio::test]
 async fn tls_checks_the_authority_of_the_server() {
@@ -133,7 +133,7 @@ async fn the_defaults_of_the_server_do_not_matter() {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap();
     assert!(now.as_micros().abs_diff(fence.into()) < LONG.as_micros());
 
-    let delete = format!("DELETE FROM redlocks WHERE id = {}", key("a"));
+    let delete = format!("DELETE FROM redlocks WHERE id = {}", key_of("a"));
     let uncommitted = begin_with(&server, &delete).await;
     assert!(there.is_locked("a").await.unwrap());
     drop(uncommitted);

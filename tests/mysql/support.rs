@@ -1,35 +1,21 @@
 //! Nodes, connections, and waiting for conditions.
 
-use std::time::{Duration, Instant};
-
 use redlock_testkit::NodeExt;
 use redlocks::{
-    Redlock, RedlockBuilder,
+    Redlock,
     mysql::MySqlStore,
     node::{NodeError, Resource, Token, Ttl, Vote},
     records::RecordNode,
 };
-use redlocks_tests::mysql::MySql;
+use redlocks_tests::{mysql::MySql, store::PASSWORD};
+pub(crate) use redlocks_tests::{
+    mysql::key_of,
+    patient::{HOUR, LONG, MS, builder, wait_until},
+};
 use sqlx::{Connection, Executor, MySqlConnection};
-
-/// The server of the tests that also run on PostgreSQL.
-pub(crate) type Database = MySql;
-pub(crate) const HAS_NOTIFICATIONS: bool = false;
-
-pub(crate) const MS: Duration = Duration::from_millis(1);
-/// The time limit for a test that hangs.
-pub(crate) const LONG: Duration = Duration::from_secs(60);
-/// No lock with this TTL expires during a test.
-pub(crate) const HOUR: Duration = Duration::from_secs(3_600);
 
 pub(crate) fn open(url: &str) -> RecordNode {
     RecordNode::new(MySqlStore::open(url).unwrap())
-}
-
-/// Settings with which no lock is lost because the machine is busy.
-pub(crate) fn builder() -> RedlockBuilder {
-    let builder = Redlock::builder().ttl(HOUR);
-    builder.node_timeout(LONG).timeout(LONG)
 }
 
 /// A client with its own connections, as another process would have.
@@ -68,25 +54,9 @@ pub(crate) fn user_with(server: &MySql, privileges: &str) -> String {
     server.url_of("app", PASSWORD)
 }
 
-pub(crate) const PASSWORD: &str = "s3same-0pen";
-
-/// The SQL expression for the key of a lock's record.
-pub(crate) fn key(name: &str) -> String {
-    format!("LEFT(SHA2('{name}', 256), 60)")
-}
-
 /// Runs statements in a transaction, and leaves it open.
 pub(crate) async fn begin_with(server: &MySql, sql: &str) -> MySqlConnection {
     let mut connection = MySqlConnection::connect(&server.url()).await.unwrap();
     connection.execute(&*format!("BEGIN; {sql}")).await.unwrap();
     connection
-}
-
-/// Waits for a condition. Panics after [`LONG`].
-pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !condition().await {
-        assert!(start.elapsed() < LONG, "not within {LONG:?}: {description}");
-        tokio::time::sleep(10 * MS).await;
-    }
 }

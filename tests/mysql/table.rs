@@ -12,7 +12,9 @@ use redlocks::{
 use redlocks_tests::mysql::{MySql, MySqlOptions};
 use tokio::select;
 
-use crate::support::{acquire, begin_with, create_table, key, open, redlock, resource, wait_until};
+use crate::support::{
+    acquire, begin_with, create_table, key_of, open, redlock, resource, wait_until,
+};
 
 #[tokio::test]
 async fn reading_creates_and_writes_nothing() {
@@ -136,7 +138,7 @@ async fn a_locked_row_does_not_delay_other_names() {
     acquire(&node, "locked", "mine").await.unwrap();
     let lock = format!(
         "SELECT * FROM redlocks WHERE id = {} FOR UPDATE",
-        key("locked")
+        key_of("locked")
     );
     let _transaction = begin_with(&server, &lock).await;
 

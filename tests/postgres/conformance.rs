@@ -1,4 +1,5 @@
-//! The conformance suite of `redlock-testkit`.
+//! The conformance suite of `redlock-testkit`, with other clients and settings than the default ones
+//! of `tests/stores`.
 
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -28,12 +29,6 @@ macro_rules! suite {
                 $(, $lacking)?
         }
     };
-}
-
-mod direct {
-    use super::*;
-
-    suite!([tokio::test] OnPostgres::direct(PostgresOptions::new()));
 }
 
 mod through_pgbouncer {

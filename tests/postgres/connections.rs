@@ -204,23 +204,15 @@ async fn a_node_with_tls_does_not_fall_back_to_plain_text() {
 }
 
 #[tokio::test]
-async fn errors_and_events_show_no_password_and_no_token() {
-    let mut server = Postgres::start().unwrap();
-    let transcript = Transcript::default();
-    let try_lock = async |url: &str, name: &str| {
-        transcript.debug(&config(url));
-        transcript.debug(&open(url));
-        let builder = builder().node(open(url)).observer(transcript.clone());
-        let redlock = builder.build().unwrap();
-        transcript.result(&redlock.lock(name).try_acquire().await);
-        assert!(redlock.flush(FLUSH_LIMIT).await);
-    };
+async fn an_error_that_quotes_a_row_shows_no_password_and_no_token() {
+    let server = Postgres::start().unwrap();
     let role = "CREATE ROLE app SUPERUSER LOGIN PASSWORD 'right-secret'";
     server.sql(role).unwrap();
     let url = server.url_of("app", "right-secret");
-    try_lock(&url, "granted").await;
-    try_lock(&server.url_of("app", "wrong-secret"), "r").await;
-    transcript.check(&["Acquired", "password authentication failed"]);
+    let transcript = Transcript::default();
+    transcript.debug(&config(&url));
+    transcript.debug(&open(&url));
+    server.sql(&open(&url).setup_sql()).unwrap();
 
     // The details of a violated constraint quote the row in a similar way.
     let trigger = "CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -228,11 +220,10 @@ async fn errors_and_events_show_no_password_and_no_token() {
         END $$;
         CREATE TRIGGER reject BEFORE INSERT ON redlocks.locks FOR EACH ROW EXECUTE FUNCTION reject()";
     server.sql(trigger).unwrap();
-    try_lock(&url, "rejected").await;
-    transcript.check(&["the row is rejected"]);
-
-    server.kill();
-    transcript.error(&open(&url).inspect(&resource("r")).await.unwrap_err());
+    let builder = builder().node(open(&url)).observer(transcript.clone());
+    let redlock = builder.build().unwrap();
+    transcript.result(&redlock.lock("r").try_acquire().await);
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     transcript.error(&redlocks::open(format!("{url}?unknown=1")).unwrap_err());
-    transcript.check(&["Unreachable", "URL is invalid"]);
+    transcript.check(&["the row is rejected", "URL is invalid"]);
 }

@@ -1,8 +1,8 @@
-//! Tests on real PostgreSQL servers.
+//! Tests that concern only PostgreSQL. Those that run on each store are in `tests/stores`.
 //!
 //! | module | subject |
 //! |---|---|
-//! | `conformance`, `outages` | the two suites, directly and through PgBouncer |
+//! | `conformance`, `outages` | the two suites, through PgBouncer and with other clients |
 //! | `connections` | TLS, and the search for passwords and tokens |
 //! | `failover` | URLs with a primary and its standby |
 //! | `sqlx_0_8`, `sqlx_0_9` | nodes for a pool of sqlx |
@@ -15,18 +15,13 @@
 //! | `row_versions` | long snapshots, and updates that race with a request |
 //! | `transactions` | the statement that protects a transaction of the holder |
 //! | `counter` | the same, with processes that are frozen and a server that is killed |
-//! | `recipes`, `queue` | whole locks, their order, and the tools that are built from them |
-//! | `program_exit` | a program that ends while it holds a lock |
-//! | `with_redis` | both stores in one quorum, and moving from one to the other |
-//! | `stalls` | a PostgreSQL or Redis server that stalls or restarts, with default settings |
-//! | `blocked_runtime` | a program that computes without `.await`, on both stores |
+//! | `with_redis` | moving from Redis to PostgreSQL |
 //! | `web_handler` | the example for axum, with a client that hangs up |
 //! | `harness` | the test servers themselves |
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
 mod administrators;
-mod blocked_runtime;
 mod commits;
 #[macro_use]
 mod conformance;
@@ -37,15 +32,11 @@ mod failover;
 mod harness;
 mod neighbours;
 mod outages;
-mod program_exit;
-mod queue;
-mod recipes;
 mod row_versions;
 mod setup_script;
 mod sqlx_0_8;
 #[cfg(feature = "sqlx-0-9")]
 mod sqlx_0_9;
-mod stalls;
 mod support;
 mod table;
 mod transactions;

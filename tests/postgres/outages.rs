@@ -1,41 +1,34 @@
-//! The outages of `redlocks_tests::outages`, for a node with the default timeouts.
+//! The outages of `redlocks_tests::outages`, through PgBouncer. `tests/stores` runs them without it.
 
 use std::sync::Arc;
 
 use redlocks::{node::LockNode, postgres::PostgresNode};
-use redlocks_tests::outages::{Failed, Outage, Route, run_on_postgres};
+use redlocks_tests::outages::{Failed, Outage, run_on_pgbouncer};
 
-async fn survives(outage: Outage, route: Route) {
+async fn survives(outage: Outage) {
     let connect = async |url: String| -> Result<Arc<dyn LockNode>, Failed> {
         let node: Arc<dyn LockNode> = Arc::new(PostgresNode::open(&url)?);
         Ok(node)
     };
-    match run_on_postgres(outage, route, connect).await {
+    match run_on_pgbouncer(outage, connect).await {
         Ok(report) => println!("{report}"),
         Err(error) => panic!("{outage:?}: {error}"),
     }
 }
 
-macro_rules! on_both_routes {
+macro_rules! outages {
     ($($name:ident: $outage:ident,)*) => {
-        $(mod $name {
-            use super::*;
-
+        $(
             #[tokio::test]
             #[ignore = "slow"]
-            async fn direct() {
-                survives(Outage::$outage, Route::Direct).await;
+            async fn $name() {
+                survives(Outage::$outage).await;
             }
-
-            #[tokio::test]
-            #[ignore = "slow"]
-            async fn through_pgbouncer() {
-                survives(Outage::$outage, Route::ThroughPgBouncer).await;
-            }
-        })*
+        )*
 
         #[test]
-        fn every_outage_of_postgres_has_its_test() {
+        fn every_outage_of_a_pooler_has_its_test() {
+            // The pooler of the tests checks no passwords.
             let tested = [$(Outage::$outage,)* Outage::WrongPassword];
             let untested = Outage::ALL.into_iter().filter(|outage| !tested.contains(outage));
             let of_redis = [Outage::RejectedSubscriptions, Outage::RejectedQueries];
@@ -44,7 +37,7 @@ macro_rules! on_both_routes {
     };
 }
 
-on_both_routes! {
+outages! {
     absent_at_start: AbsentAtStart,
     killed: Killed,
     hung: Hung,
@@ -59,11 +52,4 @@ on_both_routes! {
     closed_while_idle: ClosedWhileIdle,
     dead_connection: DeadConnection,
     dead_connection_while_reading: DeadConnectionWhileReading,
-}
-
-/// The pooler of the tests checks no passwords.
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_wrong_password_made_right() {
-    survives(Outage::WrongPassword, Route::Direct).await;
 }

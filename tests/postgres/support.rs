@@ -1,24 +1,13 @@
 //! Nodes, connections, and waiting for conditions.
 
-use std::time::{Duration, Instant};
-
 use redlocks::{
-    Redlock, RedlockBuilder,
+    Redlock,
     node::{LockNode, Operation, Refusal, Request, Resource, Ticket, Token, Ttl, Vote},
     postgres::{PostgresConfig, PostgresNode},
 };
+pub(crate) use redlocks_tests::patient::{HOUR, LONG, MS, builder, wait_until};
 use redlocks_tests::postgres::Postgres;
 use tokio_postgres::{Client, NoTls};
-
-/// The server of the tests that also run on MySQL.
-pub(crate) type Database = Postgres;
-pub(crate) const HAS_NOTIFICATIONS: bool = true;
-
-pub(crate) const MS: Duration = Duration::from_millis(1);
-/// The time limit for a test that hangs.
-pub(crate) const LONG: Duration = Duration::from_secs(60);
-/// No lock with this TTL expires during a test.
-pub(crate) const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Sets timeouts that are longer than a healthy server takes on a busy machine.
 pub(crate) fn patient(config: impl Into<PostgresConfig>) -> PostgresNode {
@@ -40,12 +29,6 @@ pub(crate) fn deadpool(url: &str) -> deadpool_postgres::Pool {
         .max_size(1)
         .build()
         .unwrap()
-}
-
-/// Settings with which no lock is lost because the machine is busy.
-pub(crate) fn builder() -> RedlockBuilder {
-    let builder = Redlock::builder().ttl(HOUR);
-    builder.node_timeout(LONG).timeout(LONG)
 }
 
 /// A client with its own connections, as another process would have.
@@ -150,13 +133,4 @@ pub(crate) async fn wait_until_blocked(server: &Postgres) {
     let sql = "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted";
     let is_blocked = async || server.sql(sql).unwrap() == "t";
     wait_until("a statement is blocked", is_blocked).await;
-}
-
-/// Waits for a condition. Panics after [`LONG`].
-pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !condition().await {
-        assert!(start.elapsed() < LONG, "not within {LONG:?}: {description}");
-        tokio::time::sleep(10 * MS).await;
-    }
 }

@@ -1,4 +1,4 @@
-//! Redis and PostgreSQL in one quorum, and moving from one to the other.
+//! What Redis and PostgreSQL have in common, and moving from one to the other.
 
 use std::cell::Cell;
 
@@ -9,15 +9,10 @@ use redlocks::{
     node::{LockNode, Operation, Request, Ticket, Vote},
     redis_rs::RedisNode,
 };
-use redlocks_tests::{
-    FLUSH_LIMIT,
-    adapter::patient,
-    postgres::Postgres,
-    server::{Options, Server, Servers},
-};
+use redlocks_tests::{FLUSH_LIMIT, adapter::patient, postgres::Postgres, server::Server};
 use tokio::{join, time::sleep};
 
-use crate::support::{HOUR, MS, builder, hour, open, resource, token, wait_until};
+use crate::support::{MS, builder, hour, open, resource, token, wait_until};
 
 /// A client for these servers.
 fn client(redis: &[String], postgres: Option<&str>) -> Redlock {
@@ -65,43 +60,6 @@ async fn assert_reserved(node: impl LockNode) {
     assert_eq!(*status.state(), LockState::Reserved);
     let listed: Vec<_> = redlock.list("").unwrap().try_collect().await.unwrap();
     assert_eq!(listed.len(), 1);
-}
-
-#[tokio::test]
-async fn two_redis_servers_and_postgres_survive_the_loss_of_any_one() {
-    let mut redis = Servers::with(2, &Options::new().persistent()).unwrap();
-    let mut postgres = Postgres::start().unwrap();
-    let mut last = Fence::default();
-    for lost in 0..3 {
-        let [here, there] = [(); 2].map(|()| client(&redis.urls(), Some(&postgres.url())));
-        let mut guard = here.lock("r").fenced().await.unwrap();
-        assert!(guard.fence() > last);
-        // The lock is granted before the slowest server has answered.
-        let is_everywhere = async || guard.extend(HOUR).await.is_ok() && guard.spare_nodes() == 1;
-        wait_until("all servers have the lock", is_everywhere).await;
-        match redis.get_mut(lost) {
-            Some(server) => server.kill(),
-            None => postgres.kill(),
-        }
-
-        guard.extend(HOUR).await.unwrap();
-        assert!(there.lock("r").try_acquire().await.unwrap().is_none());
-        last = guard.fence();
-        let (next, release) = join!(there.lock("r").fenced().into_future(), guard.release());
-        assert!(release.is_released(), "{release}");
-        let next = next.unwrap();
-        assert!(next.fence() > last);
-        last = next.fence();
-        assert!(next.release().await.is_released());
-
-        match redis.get_mut(lost) {
-            Some(server) => server.restart().unwrap(),
-            None => postgres.restart().unwrap(),
-        }
-        // The server has missed the release.
-        let admin = client(&redis.urls(), Some(&postgres.url()));
-        assert!(admin.reset("r").await.unwrap().is_complete());
-    }
 }
 
 /// The servers that an instance of a service uses.

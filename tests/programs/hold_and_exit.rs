@@ -12,9 +12,6 @@ use redlocks::{
             types::{Builder, config::Config},
         },
     },
-    mysql::MySqlStore,
-    postgres::PostgresNode,
-    records::RecordNode,
     redis_rs::{RedisNode, deadpool_redis, redis},
 };
 
@@ -87,9 +84,7 @@ async fn open(how: &str, urls: &[String]) -> Result<Redlock, Box<dyn Error>> {
                 client.init().await?;
                 builder.node(FredNode::new(client)?)
             }
-            _ if url.starts_with("postgres:") => builder.node(PostgresNode::open(url)?),
-            _ if url.starts_with("mysql:") => builder.node(RecordNode::new(MySqlStore::open(url)?)),
-            _ => builder.node(RedisNode::open(url)?),
+            _ => return Ok(redlocks::open(urls)?),
         };
     }
     Ok(builder.build()?)

@@ -13,6 +13,8 @@ pub mod history;
 pub mod mysql;
 #[cfg(feature = "harness")]
 pub mod outages;
+#[cfg(feature = "full")]
+pub mod patient;
 #[cfg(feature = "harness")]
 pub mod postgres;
 #[cfg(feature = "full")]

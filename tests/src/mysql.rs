@@ -19,3 +19,9 @@ mod program;
 mod server;
 
 pub use self::server::{MySql, MySqlOptions};
+
+/// The SQL expression for the key of a lock's record.
+#[must_use]
+pub fn key_of(name: &str) -> String {
+    format!("LEFT(SHA2('{name}', 256), 60)")
+}

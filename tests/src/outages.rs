@@ -27,7 +27,9 @@ use std::{error::Error, fmt, future::Future, sync::Arc, time::Duration};
 
 use redlock_core::LockNode;
 
-use self::harness::{Harness, Store};
+use self::harness::{Harness, Watched};
+#[cfg(feature = "full")]
+use crate::store::Kind;
 
 /// A failure of a server, or of the connection to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,8 +97,9 @@ impl Outage {
 
 /// How a node reaches PostgreSQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Route {
+enum Route {
     /// Without a pooler.
+    #[cfg_attr(not(feature = "full"), expect(dead_code, reason = "`run_on` uses it"))]
     Direct,
     /// Through PgBouncer in transaction mode. The proxy is in front of the pooler.
     ThroughPgBouncer,
@@ -163,31 +166,32 @@ where
     run_with(on_redis::prepare(outage)?, connections, connect).await
 }
 
-/// As [`run`], for a node for PostgreSQL that may have one connection.
-pub async fn run_on_postgres<C, F>(
-    outage: Outage,
-    route: Route,
-    connect: C,
-) -> Result<OutageReport, Failed>
+/// As [`run`], for the default node of any store.
+#[cfg(feature = "full")]
+pub async fn run_on<C, F>(kind: Kind, outage: Outage, connect: C) -> Result<OutageReport, Failed>
 where
     C: Fn(String) -> F,
     F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
 {
-    run_with(on_postgres::prepare(outage, route)?, 1, connect).await
+    match kind {
+        Kind::Redis => run(outage, 1, connect).await,
+        Kind::Postgres => run_with(on_postgres::prepare(outage, Route::Direct)?, 1, connect).await,
+        Kind::MySql => run_with(on_mysql::prepare(outage)?, 4, connect).await,
+    }
 }
 
-/// As [`run`], for a node for MySQL that may have four connections.
-#[cfg(feature = "full")]
-pub async fn run_on_mysql<C, F>(outage: Outage, connect: C) -> Result<OutageReport, Failed>
+/// As [`run`], for a node that reaches PostgreSQL through PgBouncer.
+pub async fn run_on_pgbouncer<C, F>(outage: Outage, connect: C) -> Result<OutageReport, Failed>
 where
     C: Fn(String) -> F,
     F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
 {
-    run_with(on_mysql::prepare(outage)?, 4, connect).await
+    let harness = on_postgres::prepare(outage, Route::ThroughPgBouncer)?;
+    run_with(harness, 1, connect).await
 }
 
 async fn run_with<C, F>(
-    mut harness: Harness<impl Store>,
+    mut harness: Harness<impl Watched>,
     connections: usize,
     connect: C,
 ) -> Result<OutageReport, Failed>

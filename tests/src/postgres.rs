@@ -31,3 +31,7 @@ pub(crate) fn url(login: &str, port: u16) -> String {
 
 /// The role of the administrator. It needs no password.
 const ADMIN: &str = "postgres";
+
+/// The role of the tests that run on each store. It logs in without SCRAM, which takes a client
+/// hundreds of milliseconds in an unoptimised build.
+pub(crate) const APPLICATION: &str = "application";

@@ -1,77 +1,201 @@
-//! A server of either kind, for tests that run on both.
+//! A server of any store, for the tests that run on each of them: [`on_each_store!`].
+//!
+//! [`on_each_store!`]: crate::on_each_store
 
-use std::cell::RefCell;
+mod mysql;
+mod postgres;
+mod redis;
 
-use crate::{
-    postgres::Postgres,
-    server::{Options, Server, ServerError},
+use std::{
+    fmt::Debug,
+    sync::{Mutex, MutexGuard, PoisonError},
 };
 
-/// A Redis or PostgreSQL server.
-#[derive(Debug)]
-pub struct Store(RefCell<Kind>);
+use crate::{
+    mysql::MySql,
+    postgres::Postgres,
+    server::{Proxy, Server, ServerError},
+};
 
-#[derive(Debug)]
-enum Kind {
-    Redis(Box<Server>),
-    Postgres(Postgres),
+/// A kind of store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// Redis, through the `redis` crate.
+    Redis,
+    /// PostgreSQL, through `tokio-postgres`.
+    Postgres,
+    /// MariaDB or MySQL.
+    MySql,
 }
 
-/// Calls the method that both kinds of server have.
-macro_rules! on_server {
-    ($store:ident.$method:ident()) => {
-        match &mut *$store.0.borrow_mut() {
-            Kind::Redis(server) => server.$method(),
-            Kind::Postgres(server) => server.$method(),
+impl Kind {
+    /// Starts a server of this kind.
+    ///
+    /// # Panics
+    ///
+    /// If it does not start.
+    #[must_use]
+    pub fn start(self) -> Store {
+        match self {
+            Self::Redis => Store::start::<Server>(),
+            Self::Postgres => Store::start::<Postgres>(),
+            Self::MySql => Store::start::<MySql>(),
+        }
+    }
+}
+
+/// Turns `async fn name(kind: Kind)` into a test for each store: `name::redis`, `name::postgres` and
+/// so on.
+///
+/// ```ignore
+/// on_each_store!(a_lock_is_granted);
+/// // For a function that is not async.
+/// on_each_store!(#[ignore = "slow"] sync a_program_exits);
+/// // A comment gives the reason for each exception.
+/// on_each_store!(waiters_are_notified, except: mysql);
+/// ```
+#[macro_export]
+macro_rules! on_each_store {
+    ($(#[$attribute:meta])* sync $name:ident $(, except: $($except:ident),+)?) => {
+        $crate::on_each_store!(@module sync [$(#[$attribute])*] $name [$($($except)+)?]);
+    };
+    ($(#[$attribute:meta])* $name:ident $(, except: $($except:ident),+)?) => {
+        $crate::on_each_store!(@module async [$(#[$attribute])*] $name [$($($except)+)?]);
+    };
+    (@module $form:tt $attributes:tt $name:ident [$($except:ident)*]) => {
+        mod $name {
+            // A macro can compare words only by matching them.
+            macro_rules! test_on {
+                $(($except $kind:ident $own_attributes:tt) => {};)*
+                ($test:ident $kind:ident $own_attributes:tt) => {
+                    $crate::on_each_store!(@test $form $own_attributes $name $test $kind);
+                };
+            }
+            test_on!(redis Redis $attributes);
+            test_on!(postgres Postgres $attributes);
+            test_on!(mysql MySql $attributes);
+        }
+    };
+    (@test sync [$($attributes:tt)*] $name:ident $test:ident $kind:ident) => {
+        #[test]
+        $($attributes)*
+        fn $test() {
+            super::$name($crate::store::Kind::$kind);
+        }
+    };
+    (@test async [$($attributes:tt)*] $name:ident $test:ident $kind:ident) => {
+        #[tokio::test]
+        $($attributes)*
+        async fn $test() {
+            super::$name($crate::store::Kind::$kind).await;
         }
     };
 }
 
-impl Store {
-    /// Starts one server of each kind.
-    pub fn both() -> Result<[Self; 2], ServerError> {
-        Self::both_with(Options::new())
-    }
+/// What the shared tests need from the server of a store.
+pub trait StoreServer: Debug + Send {
+    /// Starts a server that keeps its data in a crash. If it has logins, that of the application
+    /// has the [`PASSWORD`].
+    fn start_for_application() -> Result<Self, ServerError>
+    where
+        Self: Sized;
 
-    /// The same, with these options for Redis.
-    pub fn both_with(redis: Options) -> Result<[Self; 2], ServerError> {
-        let kinds = [
-            Kind::Redis(Box::new(redis.start()?)),
-            Kind::Postgres(Postgres::start()?),
-        ];
-        Ok(kinds.map(|kind| Self(kind.into())))
-    }
+    /// The URL for the application.
+    fn application_url(&self) -> String;
 
-    /// The URL for clients.
-    pub fn url(&self) -> String {
-        on_server!(self.url())
-    }
+    /// The port in that URL, on 127.0.0.1.
+    fn port(&self) -> u16;
 
-    /// How many clients are connected.
-    pub fn connections(&self) -> Result<usize, ServerError> {
-        match &*self.0.borrow() {
-            Kind::Redis(server) => Ok(server.connections()?.len()),
-            Kind::Postgres(server) => server.connections(),
-        }
-    }
+    /// The number of open connections of clients.
+    fn connections(&self) -> Result<usize, ServerError>;
 
-    /// Suspends the server.
-    pub fn stop(&self) {
-        on_server!(self.stop());
-    }
+    /// Suspends the server. Its connections stay open, but it does not answer.
+    fn stop(&mut self);
 
     /// Continues a suspended server.
-    pub fn cont(&self) {
-        on_server!(self.cont());
-    }
+    fn cont(&mut self);
 
-    /// Kills the server.
-    pub fn kill(&self) {
-        on_server!(self.kill());
-    }
+    /// Kills the server as in a crash.
+    fn kill(&mut self);
 
     /// Starts the server again, on the same port.
-    pub fn restart(&self) -> Result<(), ServerError> {
-        on_server!(self.restart())
+    fn restart(&mut self) -> Result<(), ServerError>;
+
+    /// The deadlocks that the server has reported, if it has transactions that could have one.
+    fn deadlocks(&self) -> usize {
+        0
+    }
+
+    /// Adds an empty and independent store to this server, and returns its URL. The name consists of
+    /// lower-case letters and digits.
+    fn add_store(&self, _name: &str) -> Result<String, ServerError> {
+        Err(ServerError::Unsupported("several stores"))
+    }
+
+    /// Puts data of another program where the added store would keep this lock.
+    fn put_foreign(&self, _store: &str, _lock: &str) -> Result<(), ServerError> {
+        Err(ServerError::Unsupported("other data among the locks"))
+    }
+
+    /// Returns all that the server has in that place.
+    fn read_foreign(&self, _store: &str, _lock: &str) -> Result<String, ServerError> {
+        Err(ServerError::Unsupported("other data among the locks"))
+    }
+}
+
+/// The password of the application. The search for secrets recognizes it.
+pub const PASSWORD: &str = "right-secret";
+
+/// A running server of any kind, which several futures can control. Its methods panic if they fail.
+#[derive(Debug)]
+pub struct Store(Mutex<Box<dyn StoreServer>>);
+
+impl Store {
+    fn start<S: StoreServer + 'static>() -> Self {
+        let server = S::start_for_application().expect("the server starts");
+        Self(Mutex::new(Box::new(server)))
+    }
+
+    /// The server, for what the methods below do not offer.
+    pub fn server(&self) -> MutexGuard<'_, Box<dyn StoreServer>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The URL for the application.
+    pub fn url(&self) -> String {
+        self.server().application_url()
+    }
+
+    /// Starts a proxy, whose own URL is this one with another port.
+    pub fn proxy_for(&self, url: &str) -> Proxy {
+        let port = self.server().port();
+        let address = |port| format!("127.0.0.1:{port}");
+        let url_at = |own| url.replace(&address(port), &address(own));
+        Proxy::in_front_of(port, url_at).expect("the proxy starts")
+    }
+
+    /// See [`StoreServer::connections`].
+    pub fn connections(&self) -> usize {
+        self.server().connections().expect("the server answers")
+    }
+
+    /// See [`StoreServer::stop`].
+    pub fn stop(&self) {
+        self.server().stop();
+    }
+
+    /// See [`StoreServer::cont`].
+    pub fn cont(&self) {
+        self.server().cont();
+    }
+
+    /// See [`StoreServer::kill`].
+    pub fn kill(&self) {
+        self.server().kill();
+    }
+
+    /// See [`StoreServer::restart`].
+    pub fn restart(&self) {
+        self.server().restart().expect("the server restarts");
     }
 }

@@ -3,7 +3,7 @@
 use std::{future::pending, process, time::Duration};
 
 use redlocks::{Error, Redlock};
-use redlocks_tests::{postgres::Postgres, server::Servers, store::Store};
+use redlocks_tests::{on_each_store, postgres::Postgres, server::Servers, store::Kind};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::support::{CommandOutput, LONG, redlock};
@@ -92,44 +92,42 @@ async fn the_last_run_of_a_scheduled_command_is_shown_with_its_host() {
     );
 }
 
-#[tokio::test]
-async fn one_command_frees_a_stuck_semaphore_or_writer() {
-    for store in Store::both().unwrap() {
-        let urls = [store.url()];
-        let [stuck, other] = [(); 2].map(|()| redlocks::open(&urls).unwrap());
-        let _permits = stuck.semaphore("render", 2).acquire_many(2).await.unwrap();
-        let _writer = stuck.rw_lock("stock").write().await.unwrap();
-        // Other data with the same name must not hide the semaphore.
-        let token = redlocks::node::Token::from_bytes("a cached page").unwrap();
-        let _cached = stuck.lock("render").try_acquire_as(token).await.unwrap();
-        until_shown(&urls, &["status", "render"], "2 permits held").await;
-        for name in ["render", "stock"] {
-            until_shown(&urls, &["reset", name], "removed the locks of all holders").await;
-        }
-        let semaphore = other.semaphore("render", 2).timeout(Duration::ZERO);
-        assert_eq!(semaphore.acquire_many(2).await.unwrap().len(), 2);
-        assert!(other.rw_lock("stock").try_write().await.unwrap().is_some());
+on_each_store!(one_command_frees_a_stuck_semaphore_or_writer);
+async fn one_command_frees_a_stuck_semaphore_or_writer(kind: Kind) {
+    let store = kind.start();
+    let urls = [store.url()];
+    let [stuck, other] = [(); 2].map(|()| redlocks::open(&urls).unwrap());
+    let _permits = stuck.semaphore("render", 2).acquire_many(2).await.unwrap();
+    let _writer = stuck.rw_lock("stock").write().await.unwrap();
+    // Other data with the same name must not hide the semaphore.
+    let token = redlocks::node::Token::from_bytes("a cached page").unwrap();
+    let _cached = stuck.lock("render").try_acquire_as(token).await.unwrap();
+    until_shown(&urls, &["status", "render"], "2 permits held").await;
+    for name in ["render", "stock"] {
+        until_shown(&urls, &["reset", name], "removed the locks of all holders").await;
     }
+    let semaphore = other.semaphore("render", 2).timeout(Duration::ZERO);
+    assert_eq!(semaphore.acquire_many(2).await.unwrap().len(), 2);
+    assert!(other.rw_lock("stock").try_write().await.unwrap().is_some());
 }
 
-#[tokio::test]
-async fn only_an_explicit_option_repeats_the_last_run() {
-    for store in Store::both().unwrap() {
-        let urls = [store.url()];
-        let host = redlocks::open(&urls).unwrap();
-        let runs = async |day| {
-            host.once("report", day, 10 * LONG)
-                .run(async |_| ())
-                .await
-                .unwrap()
-                .is_some()
-        };
-        assert!(runs("monday").await);
-        until_shown(&urls, &["reset", "report", "--json"], "without --once-per").await;
-        assert!(runs("tuesday").await);
-        until_shown(&urls, &["reset", "report", "--last-run"], "can run again").await;
-        assert_eq!([runs("monday").await, runs("tuesday").await], [false, true]);
-    }
+on_each_store!(only_an_explicit_option_repeats_the_last_run);
+async fn only_an_explicit_option_repeats_the_last_run(kind: Kind) {
+    let store = kind.start();
+    let urls = [store.url()];
+    let host = redlocks::open(&urls).unwrap();
+    let runs = async |day| {
+        host.once("report", day, 10 * LONG)
+            .run(async |_| ())
+            .await
+            .unwrap()
+            .is_some()
+    };
+    assert!(runs("monday").await);
+    until_shown(&urls, &["reset", "report", "--json"], "without --once-per").await;
+    assert!(runs("tuesday").await);
+    until_shown(&urls, &["reset", "report", "--last-run"], "can run again").await;
+    assert_eq!([runs("monday").await, runs("tuesday").await], [false, true]);
 }
 
 /// Monday's run succeeds, Tuesday's hangs, and Wednesday's waits for it.

@@ -9,9 +9,9 @@ use redlocks::{
     redis_rs::RedisCache,
 };
 use redlocks_tests::{
-    postgres::Postgres,
+    on_each_store,
     server::{Cluster, Server},
-    store::Store,
+    store::Kind,
 };
 
 use crate::{incidents::until_shown, support::LONG};
@@ -26,24 +26,17 @@ const CASES: [(&str, &str); 6] = [
     ("{a}{b", "}s"),
 ];
 
-#[tokio::test]
-async fn each_recipe_is_shared_with_the_full_name_on_redis() {
-    let server = Server::start().unwrap();
-    share_recipes(&server.url()).await;
+on_each_store!(each_recipe_is_shared_with_the_full_name);
+async fn each_recipe_is_shared_with_the_full_name(kind: Kind) {
+    let store = kind.start();
+    share_recipes(&store.url()).await;
 }
 
-#[tokio::test]
-async fn each_recipe_is_shared_with_the_full_name_on_postgres() {
-    let server = Postgres::start().unwrap();
-    share_recipes(&server.url()).await;
-}
-
-#[tokio::test]
-async fn commands_find_each_recipe_with_and_without_the_prefix() {
-    for store in Store::both().unwrap() {
-        show_and_reset_permits(&store.url(), CASES[0]).await;
-        show_and_reset_recipes(&store.url()).await;
-    }
+on_each_store!(commands_find_each_recipe_with_and_without_the_prefix);
+async fn commands_find_each_recipe_with_and_without_the_prefix(kind: Kind) {
+    let store = kind.start();
+    show_and_reset_permits(&store.url(), CASES[0]).await;
+    show_and_reset_recipes(&store.url()).await;
 }
 
 #[tokio::test]

@@ -33,6 +33,8 @@ mod postgres_urls;
 mod run;
 #[cfg(unix)]
 mod shell_session;
+#[cfg(unix)]
+mod stores;
 mod support;
 #[cfg(unix)]
 mod terminal;

@@ -1,52 +1,10 @@
-//! MySQL nodes, alone and together with Redis.
+//! What concerns only MySQL nodes.
 
 use std::fs;
 
-use redlocks_tests::{
-    mysql::{MySql, MySqlOptions},
-    server::Servers,
-};
+use redlocks_tests::mysql::{MySql, MySqlOptions};
 
-use crate::postgres::{assert_contains, run, use_each_lock_command};
-
-#[test]
-fn locks_are_acquired_shown_released_and_reset() {
-    let server = MySql::start().unwrap();
-    use_each_lock_command(&server.url().replace("mysql://", "mariadb://"));
-}
-
-#[test]
-#[cfg(unix)]
-fn commands_run_once_per_interval_and_with_growing_fencing_tokens() {
-    let server = MySql::start().unwrap();
-    let url = &server.url();
-    let scheduled = ["run", "report", "--once-per", "1d", "--", "echo", "done"];
-    assert_eq!(run(url, &scheduled, 0).stdout, "done\n");
-    assert_eq!(run(url, &scheduled, 0).stdout, "");
-
-    let fenced = [
-        "run",
-        "a",
-        "--fencing",
-        "--",
-        "printenv",
-        "REDLOCK_FENCING_TOKEN",
-    ];
-    let fence = || -> u64 { run(url, &fenced, 0).stdout.trim_end().parse().unwrap() };
-    assert!(fence() < fence());
-}
-
-#[test]
-fn mysql_and_redis_form_a_majority() {
-    let mysql = MySql::start().unwrap();
-    let redis = Servers::start(2).unwrap();
-    let urls = &format!("{} {}", mysql.url(), redis.urls().join(" "));
-    assert_contains(&run(urls, &["doctor"], 0).stdout, "3 can be used");
-
-    redis[0].stop();
-    run(urls, &["lock", "a", "10m"], 0);
-    run(&mysql.url(), &["status", "a"], 0);
-}
+use crate::postgres::{assert_contains, run};
 
 #[test]
 fn reading_commands_write_nothing_and_sql_prints_the_table() {
@@ -60,7 +18,7 @@ fn reading_commands_write_nothing_and_sql_prints_the_table() {
     read();
     assert_eq!(server.sql("SHOW TABLES").unwrap(), "");
 
-    let offline = "redis://a mysql://app@127.0.0.1:1/shop?table=jobs";
+    let offline = "redis://a mariadb://app@127.0.0.1:1/shop?table=jobs";
     server.sql(&run(offline, &["sql"], 0).stdout).unwrap();
     read();
     assert_eq!(server.sql("SELECT COUNT(*) FROM jobs").unwrap(), "0");

@@ -7,63 +7,65 @@ use std::{
     time::Duration,
 };
 
-use redlocks_tests::store::Store;
+use redlocks_tests::{
+    on_each_store,
+    store::{Kind, Store},
+};
 
 use crate::support::isolated;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_command_runs_once_if_the_server_stalls_as_it_ends() {
-    for store in Store::both().unwrap() {
-        for millis in [300, 2_500] {
-            let name = format!("job{millis}");
-            let args = [
-                "run",
-                &name,
-                "--once-per=1d",
-                "--",
-                "sh",
-                "-c",
-                "echo ran; cat",
-            ];
-            let mut first = start(&store, &args);
-            let mut lines = BufReader::new(first.stdout.as_mut().unwrap()).lines();
-            assert_eq!(lines.next().unwrap().unwrap(), "ran");
-            let second = start(&store, &args);
-            store.stop();
-            // This ends the command.
-            drop(first.stdin.take());
-            sleep(Duration::from_millis(millis));
-            store.cont();
-            assert_eq!([first, second].map(finish).concat(), "");
+on_each_store!(
+    #[ignore = "slow"]
+    a_command_runs_once_if_the_server_stalls_as_it_ends
+);
+async fn a_command_runs_once_if_the_server_stalls_as_it_ends(kind: Kind) {
+    let store = kind.start();
+    for millis in [300, 2_500] {
+        let name = format!("job{millis}");
+        let args = [
+            "run",
+            &name,
+            "--once-per=1d",
+            "--",
+            "sh",
+            "-c",
+            "echo ran; cat",
+        ];
+        let mut first = start(&store, &args);
+        let mut lines = BufReader::new(first.stdout.as_mut().unwrap()).lines();
+        assert_eq!(lines.next().unwrap().unwrap(), "ran");
+        let second = start(&store, &args);
+        store.stop();
+        // This ends the command.
+        drop(first.stdin.take());
+        sleep(Duration::from_millis(millis));
+        store.cont();
+        assert_eq!([first, second].map(finish).concat(), "");
 
-            let library = redlocks::open(store.url())
-                .unwrap()
-                .once_per_tick(&name, DAY);
-            assert_eq!(library.run(async |_| ()).await.unwrap(), None);
-        }
+        let library = redlocks::open(store.url())
+            .unwrap()
+            .once_per_tick(&name, DAY);
+        assert_eq!(library.run(async |_| ()).await.unwrap(), None);
     }
 }
 
-#[test]
-#[ignore = "slow"]
-fn commands_wait_through_a_restart() {
-    for store in Store::both().unwrap() {
-        store.kill();
-        let hosts = [(); 3].map(|()| {
-            start(
-                &store,
-                &["run", "job", "--once-per=1d", "--", "echo", "ran"],
-            )
-        });
-        let waiter = start(&store, &["run", "other", "--wait=1m", "--", "echo", "ran"]);
-        sleep(Duration::from_secs(10));
-        store.restart().unwrap();
-        assert_eq!(hosts.map(finish).concat(), "ran\n");
-        assert_eq!(finish(waiter), "ran\n");
-    }
+on_each_store!(#[ignore = "slow"] sync commands_wait_through_a_restart);
+fn commands_wait_through_a_restart(kind: Kind) {
+    let store = kind.start();
+    store.kill();
+    let hosts = [(); 3].map(|()| {
+        start(
+            &store,
+            &["run", "job", "--once-per=1d", "--", "echo", "ran"],
+        )
+    });
+    let waiter = start(&store, &["run", "other", "--wait=1m", "--", "echo", "ran"]);
+    sleep(Duration::from_secs(10));
+    store.restart();
+    assert_eq!(hosts.map(finish).concat(), "ran\n");
+    assert_eq!(finish(waiter), "ran\n");
 }
 
 /// Starts the command with its default timeout.

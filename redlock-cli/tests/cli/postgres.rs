@@ -1,9 +1,6 @@
-//! PostgreSQL nodes, alone and together with Redis.
+//! What concerns only PostgreSQL nodes.
 
-use redlocks_tests::{
-    postgres::{PgBouncer, Postgres, PostgresOptions},
-    server::Servers,
-};
+use redlocks_tests::postgres::{PgBouncer, Postgres, PostgresOptions};
 
 use crate::support::{CommandOutput, redlock};
 
@@ -18,49 +15,6 @@ pub(crate) fn run(urls: &str, args: &[&str], code: i32) -> CommandOutput {
 #[track_caller]
 pub(crate) fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in {text:?}");
-}
-
-#[test]
-fn locks_are_acquired_shown_released_and_reset() {
-    let server = Postgres::start().unwrap();
-    use_each_lock_command(&server.url());
-}
-
-/// Acquires, extends, shows, releases and resets a lock on one node.
-pub(crate) fn use_each_lock_command(url: &str) {
-    let token = run(url, &["lock", "a", "10m", "--owner", "ci"], 0).stdout;
-    let token = token.trim_end();
-    run(url, &["lock", "a", "10m"], 1);
-    run(url, &["extend", "a", token, "20m"], 0);
-    assert_contains(&run(url, &["status", "a"], 0).stdout, "held by ci");
-    assert_contains(&run(url, &["list"], 0).stdout, "a\tci\t");
-    run(url, &["unlock", "a", token], 0);
-    run(url, &["unlock", "a", token], 1);
-
-    run(url, &["lock", "a", "10m", "--fencing"], 0);
-    run(url, &["reset", "a"], 0);
-    run(url, &["status", "a"], 1);
-}
-
-#[test]
-#[cfg(unix)]
-fn a_scheduled_command_runs_once() {
-    let server = Postgres::start().unwrap();
-    let args = ["run", "report", "--once-per", "1d", "--", "echo", "done"];
-    assert_eq!(run(&server.url(), &args, 0).stdout, "done\n");
-    assert_eq!(run(&server.url(), &args, 0).stdout, "");
-}
-
-#[test]
-fn postgres_and_redis_form_a_majority() {
-    let postgres = Postgres::start().unwrap();
-    let redis = Servers::start(2).unwrap();
-    let urls = &format!("{} {}", postgres.url(), redis.urls().join(" "));
-    assert_contains(&run(urls, &["doctor"], 0).stdout, "3 can be used");
-
-    redis[0].stop();
-    run(urls, &["lock", "a", "10m"], 0);
-    run(&postgres.url(), &["status", "a"], 0);
 }
 
 #[test]

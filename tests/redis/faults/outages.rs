@@ -1,22 +1,13 @@
-//! The outages of `redlocks_tests::outages`, for a node with its own connection.
+//! The outages of `redlocks_tests::outages`, for a node of `fred` with its own connection.
+//! `tests/stores` runs them with the `redis` crate.
 
 use std::sync::Arc;
 
 use redlock_core::LockNode;
-use redlocks_tests::{Adapter, outages::Failed};
+use redlocks_tests::{Adapter, outage_tests, outages::Failed};
 
-fn open(adapter: Adapter, url: &str) -> Result<Arc<dyn LockNode>, Failed> {
-    Ok(Arc::new(adapter.try_open(url)?))
+async fn open(url: String) -> Result<Arc<dyn LockNode>, Failed> {
+    Ok(Arc::new(Adapter::FRED.try_open(&url)?))
 }
 
-mod redis_rs {
-    use redlocks_tests::{Adapter, outage_tests};
-
-    outage_tests!(async |url: String| super::open(Adapter::REDIS_RS, &url), connections: 1);
-}
-
-mod fred {
-    use redlocks_tests::{Adapter, outage_tests};
-
-    outage_tests!(async |url: String| super::open(Adapter::FRED, &url), connections: 1);
-}
+outage_tests!(open, connections: 1);

@@ -8,9 +8,10 @@ use redis::{
 };
 use redlock_core::{LockNode, Refusal, Vote};
 use redlock_testkit::NodeExt;
-use redlocks::{Redlock, adapter::Durability, redis_rs::RedisNode};
+use redlocks::{adapter::Durability, redis_rs::RedisNode};
 use redlocks_tests::{
     adapter::{PATIENCE, clients::redis_client, patient},
+    patient::builder,
     secrets::Transcript,
     server::Server,
 };
@@ -33,9 +34,8 @@ async fn a_waiter_warns_if_its_node_lacks_a_client_for_notifications() {
     let server = Server::start().unwrap();
     let transcript = Transcript::default();
     let node = patient(RedisNode::new(manager(&server).await).unwrap());
-    let builder = Redlock::builder().ttl(HOUR).node_timeout(PATIENCE);
-    let redlock = builder.node(node).observer(transcript.clone());
-    let redlock = redlock.build().unwrap();
+    let builder = builder().node(node).observer(transcript.clone());
+    let redlock = builder.build().unwrap();
     server
         .cmd::<()>(&["SET", "r", "another", "EX", "3600"])
         .unwrap();
@@ -46,7 +46,8 @@ async fn a_waiter_warns_if_its_node_lacks_a_client_for_notifications() {
         }
         server.cmd::<()>(&["DEL", "r"]).unwrap();
     };
-    tokio::join!(waiter, release).0.unwrap();
+    let (guard, ()) = tokio::join!(waiter, release);
+    assert!(guard.unwrap().is_valid());
     transcript.check(&["does not report releases"]);
 }
 

@@ -8,17 +8,11 @@ use redlock_core::{
 use tokio::{runtime::Handle, time};
 
 use super::{Failed, Outage, OutageReport};
-use crate::server::Proxy;
+use crate::{server::Proxy, store::StoreServer};
 
-/// A server that keeps locks. All outages but a few are the same for each kind of server.
-pub(super) trait Store: Sized {
-    fn kill(&mut self);
-
-    fn restart(&mut self) -> Result<(), Failed>;
-
-    fn stop(&mut self);
-
-    fn cont(&mut self);
+/// A server whose requests can be counted. All outages but a few are the same for each kind.
+pub(super) trait Watched: Sized {
+    fn process(&mut self) -> &mut dyn StoreServer;
 
     /// How many such requests the server has executed.
     fn executions(&self, operation: Operation) -> Result<u64, Failed>;
@@ -80,10 +74,10 @@ fn invalid(error: impl Error + Send + Sync + 'static) -> NodeError {
     NodeError::new("the test", FailureKind::Other).with_source(error)
 }
 
-impl<S: Store> Harness<S> {
+impl<S: Watched> Harness<S> {
     pub(super) fn new(outage: Outage, mut server: S, proxy: Proxy, url: String) -> Self {
         if outage == Outage::AbsentAtStart {
-            server.kill();
+            server.process().kill();
         }
         Self {
             server,

@@ -7,9 +7,9 @@ use redlocks::mysql::MySqlStore;
 
 use super::{
     Failed, Outage,
-    harness::{ACQUIRE, EXTEND, Execution, Harness, PASSWORD, Store, ensure},
+    harness::{ACQUIRE, EXTEND, Execution, Harness, PASSWORD, Watched, ensure},
 };
-use crate::mysql::MySql;
+use crate::{mysql::MySql, store::StoreServer};
 
 pub(super) fn prepare(outage: Outage) -> Result<Harness<MySql>, Failed> {
     let server = start()?;
@@ -44,21 +44,9 @@ fn start() -> Result<MySql, Failed> {
     Ok(server)
 }
 
-impl Store for MySql {
-    fn kill(&mut self) {
-        self.kill();
-    }
-
-    fn restart(&mut self) -> Result<(), Failed> {
-        Ok(self.restart()?)
-    }
-
-    fn stop(&mut self) {
-        self.stop();
-    }
-
-    fn cont(&mut self) {
-        self.cont();
+impl Watched for MySql {
+    fn process(&mut self) -> &mut dyn StoreServer {
+        self
     }
 
     fn executions(&self, operation: Operation) -> Result<u64, Failed> {

@@ -6,9 +6,12 @@ use redlock_core::{LockNode, Operation};
 
 use super::{
     Failed, Outage, Route,
-    harness::{ACQUIRE, EXTEND, Execution, Harness, PASSWORD, Store},
+    harness::{ACQUIRE, EXTEND, Execution, Harness, PASSWORD, Watched},
 };
-use crate::postgres::{self, PgBouncer, Postgres, PostgresOptions};
+use crate::{
+    postgres::{self, PgBouncer, Postgres, PostgresOptions},
+    store::StoreServer,
+};
 
 /// A server, and possibly a pooler in front of it. The pooler keeps running when the server fails.
 pub(super) struct Database {
@@ -57,21 +60,9 @@ impl Database {
     }
 }
 
-impl Store for Database {
-    fn kill(&mut self) {
-        self.process.kill();
-    }
-
-    fn restart(&mut self) -> Result<(), Failed> {
-        Ok(self.process.restart()?)
-    }
-
-    fn stop(&mut self) {
-        self.process.stop();
-    }
-
-    fn cont(&mut self) {
-        self.process.cont();
+impl Watched for Database {
+    fn process(&mut self) -> &mut dyn StoreServer {
+        &mut self.process
     }
 
     fn executions(&self, operation: Operation) -> Result<u64, Failed> {

@@ -10,11 +10,14 @@ use tokio::time::sleep;
 use super::{
     Failed, Outage,
     harness::{
-        ACQUIRE, EXTEND, Execution, Harness, PASSWORD, PAUSE, Store, TIMEOUT, ensure, in_time,
+        ACQUIRE, EXTEND, Execution, Harness, PASSWORD, PAUSE, TIMEOUT, Watched, ensure, in_time,
         until,
     },
 };
-use crate::server::{Answer, FakeServer, Options, Proxy, Server};
+use crate::{
+    server::{Answer, FakeServer, Options, Proxy, Server},
+    store::StoreServer,
+};
 
 pub(super) struct Redis {
     process: Server,
@@ -40,21 +43,9 @@ pub(super) fn prepare(outage: Outage) -> Result<Harness<Redis>, Failed> {
     Ok(Harness::new(outage, Redis { process, fake }, proxy, url))
 }
 
-impl Store for Redis {
-    fn kill(&mut self) {
-        self.process.kill();
-    }
-
-    fn restart(&mut self) -> Result<(), Failed> {
-        Ok(self.process.restart()?)
-    }
-
-    fn stop(&mut self) {
-        self.process.stop();
-    }
-
-    fn cont(&mut self) {
-        self.process.cont();
+impl Watched for Redis {
+    fn process(&mut self) -> &mut dyn StoreServer {
+        &mut self.process
     }
 
     fn executions(&self, operation: Operation) -> Result<u64, Failed> {

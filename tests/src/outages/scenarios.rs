@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::{
     Failed, Outage,
     harness::{
-        ACQUIRE, EXTEND, Execution, Harness, PAUSE, RELEASE, Store, TIMEOUT, TOKEN, ensure,
+        ACQUIRE, EXTEND, Execution, Harness, PAUSE, RELEASE, TIMEOUT, TOKEN, Watched, ensure,
         expect_granted, in_time, send, until,
     },
 };
@@ -25,7 +25,7 @@ use crate::{
 
 pub(super) async fn run(
     outage: Outage,
-    harness: &mut Harness<impl Store>,
+    harness: &mut Harness<impl Watched>,
     shared: &Arc<dyn LockNode>,
 ) -> Result<(), Failed> {
     let node = &**shared;
@@ -49,33 +49,33 @@ pub(super) async fn run(
         | Outage::Replica
         | Outage::Failover
         | Outage::RejectedSubscriptions
-        | Outage::RejectedQueries => Store::run_own_outage(outage, harness, node).await,
+        | Outage::RejectedQueries => Watched::run_own_outage(outage, harness, node).await,
     }
 }
 
 async fn absent_at_start(
-    harness: &mut Harness<impl Store>,
+    harness: &mut Harness<impl Watched>,
     node: &dyn LockNode,
 ) -> Result<(), Failed> {
     expect_no_answer(node).await?;
-    harness.server.restart()?;
+    harness.server.process().restart()?;
     harness.expect_recovery(node).await
 }
 
-async fn killed(harness: &mut Harness<impl Store>, node: &dyn LockNode) -> Result<(), Failed> {
+async fn killed(harness: &mut Harness<impl Watched>, node: &dyn LockNode) -> Result<(), Failed> {
     harness.warm_up(node).await?;
-    harness.server.kill();
+    harness.server.process().kill();
     expect_no_answer(node).await?;
-    harness.server.restart()?;
+    harness.server.process().restart()?;
     harness.expect_recovery(node).await
 }
 
-async fn hung(harness: &mut Harness<impl Store>, node: &dyn LockNode) -> Result<(), Failed> {
+async fn hung(harness: &mut Harness<impl Watched>, node: &dyn LockNode) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     let before = harness.server.executions(ACQUIRE)?;
-    harness.server.stop();
+    harness.server.process().stop();
     expect_no_answer(node).await?;
-    harness.server.cont();
+    harness.server.process().cont();
     harness.expect_recovery(node).await?;
     let count = harness.server.executions(ACQUIRE)? - before;
     // One acquire was sent during the outage. The others are the probes after it.
@@ -85,7 +85,7 @@ async fn hung(harness: &mut Harness<impl Store>, node: &dyn LockNode) -> Result<
     })
 }
 
-async fn refused(harness: &mut Harness<impl Store>, node: &dyn LockNode) -> Result<(), Failed> {
+async fn refused(harness: &mut Harness<impl Watched>, node: &dyn LockNode) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     harness.proxy.refuse();
     harness.proxy.cut();
@@ -99,7 +99,7 @@ async fn refused(harness: &mut Harness<impl Store>, node: &dyn LockNode) -> Resu
 }
 
 async fn cut_in_reply(
-    harness: &mut Harness<impl Store>,
+    harness: &mut Harness<impl Watched>,
     node: &dyn LockNode,
 ) -> Result<(), Failed> {
     for operation in [ACQUIRE, EXTEND, RELEASE] {
@@ -116,7 +116,7 @@ async fn cut_in_reply(
 }
 
 async fn lost_replies(
-    harness: &mut Harness<impl Store>,
+    harness: &mut Harness<impl Watched>,
     node: &dyn LockNode,
 ) -> Result<(), Failed> {
     for operation in [ACQUIRE, EXTEND, RELEASE] {
@@ -144,7 +144,7 @@ async fn lost_replies(
 }
 
 async fn lost_requests(
-    harness: &mut Harness<impl Store>,
+    harness: &mut Harness<impl Watched>,
     node: &dyn LockNode,
 ) -> Result<(), Failed> {
     harness.warm_up(node).await?;
@@ -165,7 +165,7 @@ async fn lost_requests(
 /// No node can stop a late acquire from leaving a key until it expires or is released again.
 /// However, the node must not send the request twice.
 async fn late_request(
-    harness: &mut Harness<impl Store>,
+    harness: &mut Harness<impl Watched>,
     node: &dyn LockNode,
 ) -> Result<(), Failed> {
     harness.warm_up(node).await?;
@@ -201,7 +201,7 @@ async fn late_request(
 /// Acquires a program's first lock with the default settings. Connecting takes longer than the node
 /// timeout, and must not count towards it.
 pub(super) async fn first_locks_on_a_distant_server<C, F>(
-    harness: &Harness<impl Store>,
+    harness: &Harness<impl Watched>,
     connect: &C,
 ) -> Result<(), Failed>
 where
@@ -240,7 +240,7 @@ where
 }
 
 async fn closed_while_idle(
-    harness: &mut Harness<impl Store>,
+    harness: &mut Harness<impl Watched>,
     node: &dyn LockNode,
 ) -> Result<(), Failed> {
     harness.warm_up(node).await?;
@@ -251,7 +251,7 @@ async fn closed_while_idle(
 }
 
 async fn dead_connection(
-    harness: &mut Harness<impl Store>,
+    harness: &mut Harness<impl Watched>,
     node: &dyn LockNode,
 ) -> Result<(), Failed> {
     harness.warm_up(node).await?;
@@ -271,7 +271,7 @@ async fn dead_connection(
 
 /// The redlock drops each call after its node timeout, so the node never sees one of them time out.
 async fn dead_connection_while_reading(
-    harness: &mut Harness<impl Store>,
+    harness: &mut Harness<impl Watched>,
     node: &Arc<dyn LockNode>,
 ) -> Result<(), Failed> {
     harness.warm_up(&**node).await?;
@@ -299,7 +299,7 @@ async fn dead_connection_while_reading(
 
 /// Sets up the key so that the next request with this operation is granted.
 async fn prepare(
-    harness: &Harness<impl Store>,
+    harness: &Harness<impl Watched>,
     node: &dyn LockNode,
     operation: Operation,
 ) -> Result<(), Failed> {

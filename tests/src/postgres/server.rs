@@ -10,7 +10,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{ADMIN, programs, template, url};
+use super::{ADMIN, APPLICATION, programs, template, url};
 use crate::server::{
     Proxy, ServerError,
     certificate::Certificate,
@@ -95,7 +95,8 @@ impl PostgresOptions {
         let host = if self.uses_tls { "hostssl" } else { "host" };
         let access = format!(
             "local all all trust\nlocal replication all trust\n\
-             {host} all {ADMIN} all trust\n{host} all all all scram-sha-256\n"
+             {host} all {ADMIN} all trust\n{host} all {APPLICATION} all password\n\
+             {host} all all all scram-sha-256\n"
         );
         fs::write(data.join("pg_hba.conf"), access)?;
 

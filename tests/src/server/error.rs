@@ -25,6 +25,9 @@ pub enum ServerError {
          mariadb-server-core), or set REDLOCKS_MYSQL to its path"
     )]
     NoMySql,
+    /// The harness cannot do this with this kind of server.
+    #[error("this server does not support {0}")]
+    Unsupported(&'static str),
     /// A database has reported this error.
     #[error("a statement failed: {0}")]
     Sql(String),

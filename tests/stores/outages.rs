@@ -4,69 +4,71 @@ use std::{cell::Cell, sync::Arc};
 
 use futures::future::join_all;
 use redlocks::{
-    node::LockNode,
+    node::Resource,
     runtime::{Runtime, TokioRuntime},
 };
 use redlocks_tests::{
     history::{Grant, History, Outcome, Update},
-    mysql::MySql,
-    outages::{Outage, run_on_mysql},
+    on_each_store,
+    outages::{Outage, run_on},
+    store::Kind,
 };
 use tokio::{select, time::sleep};
 
-use crate::support::{MS, builder, open, resource, wait_until};
+use crate::support::{MS, builder, default_node, wait_until};
 
-async fn survives(outage: Outage) {
-    let connect = async |url: String| Ok(Arc::new(open(&url)) as Arc<dyn LockNode>);
-    match run_on_mysql(outage, connect).await {
+async fn survives(kind: Kind, outage: Outage) {
+    match run_on(kind, outage, async |url: String| Ok(default_node(&url))).await {
         Ok(report) => println!("{report}"),
         Err(error) => panic!("{outage:?}: {error}"),
     }
 }
 
 macro_rules! outages {
-    ($($name:ident: $outage:ident,)*) => {
+    ($($name:ident: $outage:ident $(, except: $($except:ident),+)?;)*) => {
         $(
-            #[tokio::test]
-            #[ignore = "slow"]
-            async fn $name() {
-                survives(Outage::$outage).await;
+            on_each_store!(#[ignore = "slow"] $name $(, except: $($except),+)?);
+            async fn $name(kind: Kind) {
+                survives(kind, Outage::$outage).await;
             }
         )*
 
         #[test]
-        fn every_outage_of_mysql_has_its_test() {
-            let tested = [$(Outage::$outage,)*];
-            let untested = Outage::ALL.into_iter().filter(|outage| !tested.contains(outage));
-            let of_redis = [Outage::RejectedSubscriptions, Outage::RejectedQueries];
-            assert_eq!(untested.collect::<Vec<_>>(), of_redis);
+        fn every_outage_has_its_test() {
+            assert_eq!([$(Outage::$outage),*], Outage::ALL);
         }
     };
 }
 
 outages! {
-    absent_at_start: AbsentAtStart,
-    killed: Killed,
-    hung: Hung,
-    refused: Refused,
-    cut_in_the_middle_of_a_reply: CutInReply,
-    lost_replies: LostReplies,
-    lost_requests: LostRequests,
-    a_request_that_arrives_late: LateRequest,
-    a_wrong_password_made_right: WrongPassword,
-    a_replica_promoted: Replica,
-    failover: Failover,
-    distant: Distant,
-    closed_while_idle: ClosedWhileIdle,
-    dead_connection: DeadConnection,
-    dead_connection_while_reading: DeadConnectionWhileReading,
+    absent_at_start: AbsentAtStart;
+    killed: Killed;
+    hung: Hung;
+    refused: Refused;
+    cut_in_the_middle_of_a_reply: CutInReply;
+    lost_replies: LostReplies;
+    lost_requests: LostRequests;
+    a_request_that_arrives_late: LateRequest;
+    a_wrong_password_made_right: WrongPassword;
+    a_replica_promoted: Replica;
+    failover: Failover;
+    distant: Distant;
+    closed_while_idle: ClosedWhileIdle;
+    dead_connection: DeadConnection;
+    dead_connection_while_reading: DeadConnectionWhileReading;
+    // These two are about the commands of Redis.
+    rejected_subscriptions: RejectedSubscriptions, except: postgres, mysql;
+    rejected_queries: RejectedQueries, except: postgres, mysql;
 }
 
-#[tokio::test]
-#[ignore = "slow"]
-async fn locks_exclude_each_other_while_the_server_freezes_and_crashes() {
-    let mut server = MySql::start().unwrap();
-    let proxy = server.proxy().unwrap();
+on_each_store!(
+    #[ignore = "slow"]
+    locks_exclude_each_other_while_the_server_freezes_and_crashes
+);
+async fn locks_exclude_each_other_while_the_server_freezes_and_crashes(kind: Kind) {
+    let server = kind.start();
+    let proxy = server.proxy_for(&server.url());
+    let resource = || Resource::new("r").unwrap();
     let clock = Arc::new(TokioRuntime::new());
     let history = History::new(Arc::clone(&clock) as _);
     let counter = Cell::new(0);
@@ -74,10 +76,10 @@ async fn locks_exclude_each_other_while_the_server_freezes_and_crashes() {
 
     let client = async |name: &str| {
         let builder = builder().ttl(ttl).node_timeout(ttl / 4);
-        let redlock = builder.node(open(&proxy.url())).build().unwrap();
+        let redlock = builder.node(default_node(&proxy.url())).build().unwrap();
         loop {
             let requested = clock.now();
-            // Without a queue, the clients often race for the same record.
+            // Without a queue, the clients often race for the lock.
             let Ok(Some(guard)) = redlock.lock("r").fenced().try_acquire().await else {
                 sleep(5 * MS).await;
                 continue;
@@ -86,13 +88,13 @@ async fn locks_exclude_each_other_while_the_server_freezes_and_crashes() {
             let is_valid = || guard.is_valid();
             let granted = clock.now();
             if let Some(hold) = history.begin(name, guard.resource(), is_valid) {
-                history.grant(Grant::new(name, resource("r"), fence, requested, granted));
+                history.grant(Grant::new(name, resource(), fence, requested, granted));
                 let hold = hold.fenced(fence);
                 let read = counter.get();
                 sleep(10 * MS).await;
                 if hold.confirm(is_valid) {
                     counter.set(read + 1);
-                    history.update(Update::new(name, resource("r"), read, Outcome::Done));
+                    history.update(Update::new(name, resource(), read, Outcome::Done));
                 }
             }
             guard.release().await;
@@ -112,7 +114,7 @@ async fn locks_exclude_each_other_while_the_server_freezes_and_crashes() {
             sleep(ttl + ttl / 4).await;
             server.cont();
             progress().await;
-            server.restart().unwrap();
+            server.restart();
             progress().await;
             // These requests arrive after other clients have held the lock.
             proxy.freeze();

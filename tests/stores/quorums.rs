@@ -1,25 +1,26 @@
-//! Several nodes, of which some are tables of MySQL.
+//! Several nodes, of which one is the store of the test.
 
 use redlocks::{Error, Fence, redis_rs::RedisNode};
 use redlocks_tests::{
     adapter::patient,
-    mysql::MySql,
+    on_each_store,
     server::{Options, Servers},
+    store::Kind,
 };
 use tokio::join;
 
 use crate::support::{HOUR, builder, open, wait_until};
 
-#[tokio::test]
-async fn two_redis_servers_and_mysql_survive_the_loss_of_any_one() {
+on_each_store!(the_store_and_two_redis_servers_survive_the_loss_of_any_one);
+async fn the_store_and_two_redis_servers_survive_the_loss_of_any_one(kind: Kind) {
     let mut redis = Servers::with(2, &Options::new().persistent()).unwrap();
-    let mut mysql = MySql::start().unwrap();
+    let store = kind.start();
     let redis_urls = redis.urls();
-    let mysql_url = mysql.url();
+    let store_url = store.url();
     let client = || {
         let on_redis = |url: &String| patient(RedisNode::open(url).unwrap());
         let builder = builder().nodes(redis_urls.iter().map(on_redis));
-        builder.node(open(&mysql_url)).build().unwrap()
+        builder.node(open(&store_url)).build().unwrap()
     };
     let mut last = Fence::default();
     for lost in 0..3 {
@@ -31,7 +32,7 @@ async fn two_redis_servers_and_mysql_survive_the_loss_of_any_one() {
         wait_until("all servers have the lock", is_everywhere).await;
         match redis.get_mut(lost) {
             Some(server) => server.kill(),
-            None => mysql.kill(),
+            None => store.kill(),
         }
 
         guard.extend(HOUR).await.unwrap();
@@ -46,18 +47,18 @@ async fn two_redis_servers_and_mysql_survive_the_loss_of_any_one() {
 
         match redis.get_mut(lost) {
             Some(server) => server.restart().unwrap(),
-            None => mysql.restart().unwrap(),
+            None => store.restart(),
         }
         // The server has missed the release.
         assert!(client().reset("r").await.unwrap().is_complete());
     }
 }
 
-#[tokio::test]
-async fn a_table_that_is_listed_twice_is_rejected() {
-    let server = MySql::start().unwrap();
-    let proxy = server.proxy().unwrap();
-    // In the first round, the table and its identity do not exist yet.
+on_each_store!(a_store_that_is_listed_twice_is_rejected);
+async fn a_store_that_is_listed_twice_is_rejected(kind: Kind) {
+    let server = kind.start();
+    let proxy = server.proxy_for(&server.url());
+    // In the first round, a store may have no table and no identity yet.
     for name in ["first", "second"] {
         let nodes = [open(&server.url()), open(&proxy.url())];
         let redlock = builder().nodes(nodes).build().unwrap();

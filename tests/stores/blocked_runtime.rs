@@ -15,10 +15,10 @@ use redlocks::{
     runtime::TokioRuntime,
 };
 use redlocks_tests::{
-    Adapter, FLUSH_LIMIT,
+    Adapter, FLUSH_LIMIT, on_each_store,
     postgres::Postgres,
     server::{Cluster, Direction, Flow, Proxy, Sentinel, Server, Servers},
-    store::Store,
+    store::Kind,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{runtime::Builder, time::sleep};
@@ -33,21 +33,18 @@ enum Place {
     OtherTask,
 }
 
-#[test]
-#[ignore = "slow"]
-fn a_job_runs_once() {
-    let stores = Store::both().unwrap();
-    let urls = stores.each_ref().map(Store::url);
+on_each_store!(#[ignore = "slow"] sync a_job_runs_once);
+fn a_job_runs_once(kind: Kind) {
+    let store = kind.start();
+    let url = &store.url();
     thread::scope(|scope| {
-        for url in &urls {
-            for place in [Place::Job, Place::OtherTask] {
-                for workers in [None, Some(1), Some(8)] {
-                    let hosts = [(); 2].map(|()| scope.spawn(move || host(url, place, workers)));
-                    scope.spawn(move || {
-                        let runs = hosts.map(|host| host.join().unwrap());
-                        assert_eq!(runs.iter().flatten().count(), 1, "{place:?}, {workers:?}");
-                    });
-                }
+        for place in [Place::Job, Place::OtherTask] {
+            for workers in [None, Some(1), Some(8)] {
+                let hosts = [(); 2].map(|()| scope.spawn(move || host(url, place, workers)));
+                scope.spawn(move || {
+                    let runs = hosts.map(|host| host.join().unwrap());
+                    assert_eq!(runs.iter().flatten().count(), 1, "{place:?}, {workers:?}");
+                });
             }
         }
     });
@@ -79,21 +76,20 @@ fn host(url: &str, place: Place, workers: Option<usize>) -> Option<()> {
         .unwrap()
 }
 
-#[tokio::test]
-#[ignore = "slow"]
-async fn every_recipe_keeps_its_lock() {
-    let stores = Store::both().unwrap();
-    let mut guards = Vec::new();
-    for store in &stores {
-        let redlock = redlocks::open(store.url()).unwrap();
-        guards.extend([
-            redlock.lock_all(["a", "b"]).await.unwrap(),
-            redlock.lock("fenced").fenced().await.unwrap().into(),
-            redlock.semaphore("permits", 3).acquire().await.unwrap(),
-            redlock.rw_lock("read").read().await.unwrap(),
-            redlock.rw_lock("write").write().await.unwrap(),
-        ]);
-    }
+on_each_store!(
+    #[ignore = "slow"]
+    every_recipe_keeps_its_lock
+);
+async fn every_recipe_keeps_its_lock(kind: Kind) {
+    let store = kind.start();
+    let redlock = redlocks::open(store.url()).unwrap();
+    let guards = [
+        redlock.lock_all(["a", "b"]).await.unwrap(),
+        redlock.lock("fenced").fenced().await.unwrap().into(),
+        redlock.semaphore("permits", 3).acquire().await.unwrap(),
+        redlock.rw_lock("read").read().await.unwrap(),
+        redlock.rw_lock("write").write().await.unwrap(),
+    ];
     thread::sleep(STEP);
     for guard in guards {
         guard.check().unwrap();
@@ -185,10 +181,9 @@ async fn a_key_that_the_thread_restores_does_not_outlive_the_release() {
     assert_eq!(servers[2].keys().unwrap(), [""; 0]);
 }
 
-#[test]
-#[ignore = "slow"]
-fn a_lock_survives_steps_that_let_renewals_start_but_not_end() {
-    let stores = Store::both().unwrap();
+on_each_store!(#[ignore = "slow"] sync a_lock_survives_steps_that_let_renewals_start_but_not_end);
+fn a_lock_survives_steps_that_let_renewals_start_but_not_end(kind: Kind) {
+    let store = kind.start();
     let work = async |url: &String, step: Duration| {
         let guard = redlocks::open(url)
             .unwrap()
@@ -201,13 +196,11 @@ fn a_lock_survives_steps_that_let_renewals_start_but_not_end() {
         }
         guard.check().unwrap();
     };
-    let urls = stores.each_ref().map(Store::url);
+    let url = &store.url();
     thread::scope(|scope| {
-        for url in &urls {
-            for step in [900 * MS, 1_300 * MS] {
-                let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-                scope.spawn(move || runtime.block_on(work(url, step)));
-            }
+        for step in [900 * MS, 1_300 * MS] {
+            let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+            scope.spawn(move || runtime.block_on(work(url, step)));
         }
     });
 }
@@ -228,34 +221,28 @@ async fn a_node_that_had_not_answered_before_the_step_can_replace_another() {
     guard.check().unwrap();
 }
 
-#[test]
-#[ignore = "slow"]
-fn a_frozen_process_loses_its_lock_and_notices() {
-    let stores = Store::both().unwrap();
-    let frozen = stores.each_ref().map(|store| {
-        let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"))
-            .args(["until-lost", &store.url()])
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        program
-            .stdout
-            .as_mut()
-            .unwrap()
-            .read_exact(&mut [0])
-            .unwrap();
-        kill_process(Pid::from_child(&program), Signal::STOP).unwrap();
-        program
-    });
-    for (store, program) in stores.iter().zip(frozen) {
-        let other = redlocks::blocking::open(store.url()).unwrap();
-        let guard = other.options("job").timeout(LONG).acquire();
-        kill_process(Pid::from_child(&program), Signal::CONT).unwrap();
-        assert!(guard.unwrap().is_valid());
-        let error = String::from_utf8(program.wait_with_output().unwrap().stderr).unwrap();
-        assert!(error.contains("expired"), "{error}");
-    }
+on_each_store!(#[ignore = "slow"] sync a_frozen_process_loses_its_lock_and_notices);
+fn a_frozen_process_loses_its_lock_and_notices(kind: Kind) {
+    let store = kind.start();
+    let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"))
+        .args(["until-lost", &store.url()])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    program
+        .stdout
+        .as_mut()
+        .unwrap()
+        .read_exact(&mut [0])
+        .unwrap();
+    kill_process(Pid::from_child(&program), Signal::STOP).unwrap();
+    let other = redlocks::blocking::open(store.url()).unwrap();
+    let guard = other.options("job").timeout(LONG).acquire();
+    kill_process(Pid::from_child(&program), Signal::CONT).unwrap();
+    assert!(guard.unwrap().is_valid());
+    let error = String::from_utf8(program.wait_with_output().unwrap().stderr).unwrap();
+    assert!(error.contains("expired"), "{error}");
 }
 
 #[tokio::test]

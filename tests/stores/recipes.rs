@@ -1,36 +1,40 @@
 //! Whole locks, and the tools that are built from them.
-//!
-//! The tests of MySQL include this file too, with their own module `support`.
 
 use std::{cell::Cell, future::pending, sync::Mutex};
 
 use futures::{StreamExt, TryStreamExt, future::join_all};
 use redlock_testkit::MemoryCache;
-use redlocks::{Error, Redlock, Renewal, recipes::Term};
+use redlocks::{Error, Redlock, Renewal, node::Capability, recipes::Term};
+use redlocks_tests::{
+    on_each_store,
+    store::{Kind, Store},
+};
 use tokio::{runtime::Runtime, select, sync::mpsc, time::timeout};
 
-use crate::support::{
-    Database, HAS_NOTIFICATIONS, HOUR, LONG, MS, builder, open, redlock, wait_until,
-};
+use crate::support::{HOUR, LONG, MS, builder, open, redlock, wait_until};
 
 /// A server, and clients with their own connections.
-pub(crate) fn start<const CLIENTS: usize>() -> (Database, [Redlock; CLIENTS]) {
-    let server = Database::start().unwrap();
+fn start<const CLIENTS: usize>(kind: Kind) -> (Store, [Redlock; CLIENTS]) {
+    let server = kind.start();
     let clients = [(); CLIENTS].map(|()| redlock(&server.url()));
     (server, clients)
 }
 
-pub(crate) async fn wait_for_waiters(redlock: &Redlock, name: &str, count: usize) {
+async fn wait_for_waiters(redlock: &Redlock, name: &str, count: usize) {
     let have_joined = async || redlock.inspect(name).await.unwrap().waiting() == count;
     wait_until("the waiters are in the queue", have_joined).await;
 }
 
-/// Behind a single holder, a waiter joins the queue only if it can be notified.
-const QUEUED: usize = if HAS_NOTIFICATIONS { 1 } else { 0 };
+/// The length of the queue with one waiter behind a single holder. That waiter joins it only if it
+/// can be notified.
+fn queued(store: &Store) -> usize {
+    let info = open(&store.url()).info();
+    usize::from(info.supports(Capability::Notifications))
+}
 
-#[tokio::test]
-async fn a_lock_that_is_not_renewed_passes_to_a_waiter() {
-    let (server, [second]) = start();
+on_each_store!(a_lock_that_is_not_renewed_passes_to_a_waiter);
+async fn a_lock_that_is_not_renewed_passes_to_a_waiter(kind: Kind) {
+    let (server, [second]) = start(kind);
     let first = redlocks::open(server.url()).unwrap();
     let lock = first.lock("r").ttl(2_000 * MS).renewal(Renewal::off());
     let old = lock.timeout(LONG).fenced().await.unwrap();
@@ -39,9 +43,33 @@ async fn a_lock_that_is_not_renewed_passes_to_a_waiter() {
     assert!(old.fence() < new.fence());
 }
 
-#[tokio::test]
-async fn several_resources_in_any_order_do_not_deadlock() {
-    let (server, clients) = start::<3>();
+// Waiters that poll get their turns, but in no fixed order.
+on_each_store!(waiters_get_the_lock_in_the_order_in_which_they_joined, except: mysql);
+async fn waiters_get_the_lock_in_the_order_in_which_they_joined(kind: Kind) {
+    let (_server, [holder, clients @ ..]) = start::<6>(kind);
+    let guard = holder.lock("r").fenced().await.unwrap();
+    let mut waiters = Vec::new();
+    for client in clients {
+        waiters.push(tokio::spawn(async move {
+            let guard = client.lock("r").fenced().await.unwrap();
+            let fence = guard.fence();
+            guard.release().await;
+            fence
+        }));
+        wait_for_waiters(&holder, "r", waiters.len()).await;
+    }
+    let mut fences = vec![guard.fence()];
+    guard.release().await;
+    for waiter in waiters {
+        fences.push(waiter.await.unwrap());
+    }
+    let is_in_order = fences.is_sorted_by(|earlier, later| earlier < later);
+    assert!(is_in_order, "{fences:?}");
+}
+
+on_each_store!(several_resources_in_any_order_do_not_deadlock);
+async fn several_resources_in_any_order_do_not_deadlock(kind: Kind) {
+    let (store, clients) = start::<3>(kind);
     let held = Mutex::new(Vec::new());
     let client = async |(redlock, names): (&Redlock, [&'static str; 2])| {
         for _ in 0..5 {
@@ -55,12 +83,12 @@ async fn several_resources_in_any_order_do_not_deadlock() {
     };
     let sets = [["a", "b"], ["b", "c"], ["c", "a"]];
     join_all(clients.iter().zip(sets).map(client)).await;
-    assert!(!server.log().contains("deadlock"));
+    assert_eq!(store.server().deadlocks(), 0);
 }
 
-#[tokio::test]
-async fn a_semaphore_has_no_surplus_holders() {
-    let (_server, clients) = start::<2>();
+on_each_store!(a_semaphore_has_no_surplus_holders);
+async fn a_semaphore_has_no_surplus_holders(kind: Kind) {
+    let (_server, clients) = start::<2>(kind);
     let [here, there] = clients.map(|client| client.semaphore("s", 3));
     let _two = here.acquire_many(2).await.unwrap();
     let third = there.acquire().await.unwrap();
@@ -70,9 +98,9 @@ async fn a_semaphore_has_no_surplus_holders() {
     assert!(there.try_acquire().await.unwrap().is_none());
 }
 
-#[tokio::test]
-async fn readers_share_a_lock_and_a_writer_does_not() {
-    let (_server, clients) = start::<2>();
+on_each_store!(readers_share_a_lock_and_a_writer_does_not);
+async fn readers_share_a_lock_and_a_writer_does_not(kind: Kind) {
+    let (_server, clients) = start::<2>(kind);
     let [here, there] = clients.map(|client| client.rw_lock("r"));
     let readers = (here.read().await.unwrap(), there.read().await.unwrap());
     assert!(here.try_write().await.unwrap().is_none());
@@ -81,9 +109,9 @@ async fn readers_share_a_lock_and_a_writer_does_not() {
     assert!(there.try_read().await.unwrap().is_none());
 }
 
-#[tokio::test]
-async fn a_reentrant_lock_is_held_until_its_last_guard_is_released() {
-    let (_server, clients) = start::<2>();
+on_each_store!(a_reentrant_lock_is_held_until_its_last_guard_is_released);
+async fn a_reentrant_lock_is_held_until_its_last_guard_is_released(kind: Kind) {
+    let (_server, clients) = start::<2>(kind);
     let [here, there] = clients.map(|client| client.lock("r").reentrant());
     let outer = here.acquire().await.unwrap();
     let inner = here.acquire().await.unwrap();
@@ -93,9 +121,9 @@ async fn a_reentrant_lock_is_held_until_its_last_guard_is_released() {
     assert!(there.try_acquire().await.unwrap().is_some());
 }
 
-#[tokio::test]
-async fn a_cached_value_is_computed_by_one_of_three_hosts() {
-    let (_server, hosts) = start::<3>();
+on_each_store!(a_cached_value_is_computed_by_one_of_three_hosts);
+async fn a_cached_value_is_computed_by_one_of_three_hosts(kind: Kind) {
+    let (_server, hosts) = start::<3>(kind);
     let cache = MemoryCache::on_tokio();
     let computed = Cell::new(0);
     let compute = async || {
@@ -111,9 +139,9 @@ async fn a_cached_value_is_computed_by_one_of_three_hosts() {
     assert_eq!(computed.get(), 1);
 }
 
-#[tokio::test]
-async fn a_scheduled_job_runs_once_on_three_hosts() {
-    let (_server, hosts) = start::<3>();
+on_each_store!(a_scheduled_job_runs_once_on_three_hosts);
+async fn a_scheduled_job_runs_once_on_three_hosts(kind: Kind) {
+    let (_server, hosts) = start::<3>(kind);
     for tick in 0..3 {
         let run = async |host: &Redlock| {
             let job = async |_| {};
@@ -125,9 +153,9 @@ async fn a_scheduled_job_runs_once_on_three_hosts() {
     }
 }
 
-#[tokio::test]
-async fn another_candidate_follows_a_leader_that_stops() {
-    let (_server, [observer, a, b]) = start();
+on_each_store!(another_candidate_follows_a_leader_that_stops);
+async fn another_candidate_follows_a_leader_that_stops(kind: Kind) {
+    let (server, [observer, a, b]) = start(kind);
     let (terms, mut started) = mpsc::unbounded_channel();
     let candidate = |redlock: Redlock, name: &'static str| {
         let terms = terms.clone();
@@ -152,7 +180,7 @@ async fn another_candidate_follows_a_leader_that_stops() {
     assert_eq!(changes.next().await.unwrap().unwrap().name(), Some("a"));
 
     let takeover = async {
-        wait_for_waiters(&observer, "l", QUEUED).await;
+        wait_for_waiters(&observer, "l", queued(&server)).await;
         assert!(started.is_empty());
         drop(first);
         let (name, fence) = started.recv().await.unwrap();
@@ -170,20 +198,23 @@ async fn another_candidate_follows_a_leader_that_stops() {
     }
 }
 
-#[tokio::test]
-async fn an_administrator_lists_and_resets_locks() {
-    let (_server, [admin, holder, waiter]) = start();
+on_each_store!(an_administrator_lists_and_resets_locks);
+async fn an_administrator_lists_and_resets_locks(kind: Kind) {
+    let (server, [admin, holder, waiter]) = start(kind);
     let mut stuck = holder.lock("job:1").owner("host-1").await.unwrap();
     let _other = holder.lock("other").await.unwrap();
     let next = tokio::spawn(waiter.lock("job:1").into_future());
-    wait_for_waiters(&admin, "job:1", QUEUED).await;
+    wait_for_waiters(&admin, "job:1", queued(&server)).await;
 
     let listed: Vec<_> = admin.list("job:").unwrap().try_collect().await.unwrap();
     let [lock] = &listed[..] else {
         panic!("{listed:?}");
     };
     assert_eq!(lock.resource().as_str(), "job:1");
-    assert_eq!((lock.owner(), lock.waiting()), (Some("host-1"), QUEUED));
+    assert_eq!(
+        (lock.owner(), lock.waiting()),
+        (Some("host-1"), queued(&server))
+    );
 
     assert_eq!(admin.reset("job:1").await.unwrap().removed(), 1);
     let _next = next.await.unwrap().unwrap();
@@ -192,9 +223,9 @@ async fn an_administrator_lists_and_resets_locks() {
     assert!(admin.is_locked("other").await.unwrap());
 }
 
-#[test]
-fn blocking_code_uses_locks() {
-    let server = Database::start().unwrap();
+on_each_store!(sync blocking_code_uses_locks);
+fn blocking_code_uses_locks(kind: Kind) {
+    let server = kind.start();
     let client = || redlocks::blocking::Redlock::new(builder().node(open(&server.url()))).unwrap();
     let here = client();
     let there = client();
@@ -205,9 +236,9 @@ fn blocking_code_uses_locks() {
     assert!(there.flush(LONG).unwrap());
 }
 
-#[test]
-fn a_node_reconnects_on_a_new_runtime() {
-    let (_server, [redlock]) = start();
+on_each_store!(sync a_node_reconnects_on_a_new_runtime);
+fn a_node_reconnects_on_a_new_runtime(kind: Kind) {
+    let (_server, [redlock]) = start(kind);
     let acquire = async { redlock.lock("r").await.unwrap().into_lease() };
     let lease = Runtime::new().unwrap().block_on(acquire);
     let release = Runtime::new().unwrap().block_on(redlock.release(&lease));

@@ -1,0 +1,55 @@
+//! The commands on each kind of store, alone and together with Redis.
+
+use redlocks_tests::{on_each_store, server::Servers, store::Kind};
+
+use crate::postgres::{assert_contains, run};
+
+on_each_store!(sync locks_are_acquired_shown_released_and_reset);
+fn locks_are_acquired_shown_released_and_reset(kind: Kind) {
+    let store = kind.start();
+    let url = &store.url();
+    let token = run(url, &["lock", "a", "10m", "--owner", "ci"], 0).stdout;
+    let token = token.trim_end();
+    run(url, &["lock", "a", "10m"], 1);
+    run(url, &["extend", "a", token, "20m"], 0);
+    assert_contains(&run(url, &["status", "a"], 0).stdout, "held by ci");
+    assert_contains(&run(url, &["list"], 0).stdout, "a\tci\t");
+    run(url, &["unlock", "a", token], 0);
+    run(url, &["unlock", "a", token], 1);
+
+    run(url, &["lock", "a", "10m", "--fencing"], 0);
+    run(url, &["reset", "a"], 0);
+    run(url, &["status", "a"], 1);
+}
+
+on_each_store!(sync commands_run_once_per_interval_and_with_growing_fencing_tokens);
+fn commands_run_once_per_interval_and_with_growing_fencing_tokens(kind: Kind) {
+    let store = kind.start();
+    let url = &store.url();
+    let scheduled = ["run", "report", "--once-per", "1d", "--", "echo", "done"];
+    assert_eq!(run(url, &scheduled, 0).stdout, "done\n");
+    assert_eq!(run(url, &scheduled, 0).stdout, "");
+
+    let fenced = [
+        "run",
+        "a",
+        "--fencing",
+        "--",
+        "printenv",
+        "REDLOCK_FENCING_TOKEN",
+    ];
+    let fence = || -> u64 { run(url, &fenced, 0).stdout.trim_end().parse().unwrap() };
+    assert!(fence() < fence());
+}
+
+on_each_store!(sync the_store_and_redis_form_a_majority);
+fn the_store_and_redis_form_a_majority(kind: Kind) {
+    let store = kind.start();
+    let redis = Servers::start(2).unwrap();
+    let urls = &format!("{} {}", store.url(), redis.urls().join(" "));
+    assert_contains(&run(urls, &["doctor"], 0).stdout, "3 can be used");
+
+    redis[0].stop();
+    run(urls, &["lock", "a", "10m"], 0);
+    run(&store.url(), &["status", "a"], 0);
+}

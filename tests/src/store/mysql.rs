@@ -1,0 +1,67 @@
+use super::{PASSWORD, StoreServer};
+use crate::{
+    mysql::{MySql, key_of},
+    server::ServerError,
+};
+
+impl StoreServer for MySql {
+    fn start_for_application() -> Result<Self, ServerError> {
+        let server = Self::start()?;
+        server.sql(&format!(
+            "CREATE USER app IDENTIFIED BY '{PASSWORD}'; GRANT ALL ON shop.* TO app"
+        ))?;
+        Ok(server)
+    }
+
+    fn application_url(&self) -> String {
+        self.url_of("app", PASSWORD)
+    }
+
+    fn port(&self) -> u16 {
+        Self::port(self)
+    }
+
+    fn connections(&self) -> Result<usize, ServerError> {
+        Ok(Self::connections(self)?.len())
+    }
+
+    fn stop(&mut self) {
+        Self::stop(self);
+    }
+
+    fn cont(&mut self) {
+        Self::cont(self);
+    }
+
+    fn kill(&mut self) {
+        Self::kill(self);
+    }
+
+    fn restart(&mut self) -> Result<(), ServerError> {
+        Self::restart(self)
+    }
+
+    fn deadlocks(&self) -> usize {
+        self.log().matches("deadlock").count()
+    }
+
+    fn add_store(&self, name: &str) -> Result<String, ServerError> {
+        Ok(format!("{}?table={name}", self.application_url()))
+    }
+
+    fn put_foreign(&self, store: &str, lock: &str) -> Result<(), ServerError> {
+        let columns = "id VARBINARY(64) PRIMARY KEY, data LONGBLOB, keep_until BIGINT";
+        let row = format!("{}, 'foreign', {}", key_of(lock), i64::MAX);
+        self.sql(&format!(
+            "CREATE TABLE IF NOT EXISTS {store} ({columns}); INSERT INTO {store} VALUES ({row})"
+        ))?;
+        Ok(())
+    }
+
+    fn read_foreign(&self, store: &str, lock: &str) -> Result<String, ServerError> {
+        self.sql(&format!(
+            "SELECT * FROM {store} WHERE id = {}",
+            key_of(lock)
+        ))
+    }
+}

@@ -1,0 +1,36 @@
+use super::{PASSWORD, StoreServer};
+use crate::server::{Options, Server, ServerError};
+
+impl StoreServer for Server {
+    fn start_for_application() -> Result<Self, ServerError> {
+        Options::new().persistent().password(PASSWORD).start()
+    }
+
+    fn application_url(&self) -> String {
+        self.url()
+    }
+
+    fn port(&self) -> u16 {
+        Self::port(self)
+    }
+
+    fn connections(&self) -> Result<usize, ServerError> {
+        Ok(Self::connections(self)?.len())
+    }
+
+    fn stop(&mut self) {
+        Self::stop(self);
+    }
+
+    fn cont(&mut self) {
+        Self::cont(self);
+    }
+
+    fn kill(&mut self) {
+        Self::kill(self);
+    }
+
+    fn restart(&mut self) -> Result<(), ServerError> {
+        Self::restart(self)
+    }
+}

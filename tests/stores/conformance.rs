@@ -1,0 +1,121 @@
+//! The conformance suite of `redlock-testkit`.
+
+use std::sync::{Arc, OnceLock};
+
+use futures::{StreamExt, stream};
+use redlock_testkit::conformance::{Lacking, Rule, Subject, assert_conforms};
+use redlocks::node::{LockNode, Resource, async_trait};
+use redlocks_tests::{
+    on_each_store,
+    server::{Proxy, ServerError},
+    store::{Kind, PASSWORD, Store},
+};
+
+use crate::support::open;
+
+// The databases of one Redis server share its identity and its channels. So `tests/redis/conformance`
+// starts a server for each rule, and does that for each kind of connection.
+on_each_store!(#[ignore = "slow"] sync all_rules_hold, except: redis);
+/// The rules share a server, because its start takes longer than most of them.
+#[tokio::main(worker_threads = 2)]
+async fn all_rules_hold(kind: Kind) {
+    let store = Arc::new(kind.start());
+    let check = |(number, &rule): (usize, &Rule)| {
+        let subject = OnStore::new(kind, &store, format!("rule{number}"));
+        tokio::spawn(async move { assert_conforms(rule.name(), &subject, &lacking(kind)).await })
+    };
+    let checks = stream::iter(Rule::ALL.iter().enumerate()).map(check);
+    let results: Vec<_> = checks.buffer_unordered(6).collect().await;
+    let broken: Vec<_> = results.into_iter().filter_map(Result::err).collect();
+    assert!(broken.is_empty(), "{broken:#?}");
+}
+
+/// The rules that do not apply to a store.
+fn lacking(kind: Kind) -> Vec<&'static str> {
+    // Each lock has an expiry, and survives a restart. The server keeps no scripts.
+    let everywhere = [
+        "an_extension_adds_no_expiry",
+        "quarantine",
+        "lost_scripts_are_loaded_again",
+    ];
+    let own: &[_] = match kind {
+        Kind::Redis => unreachable!("Redis has its own suite"),
+        // The table contains only locks, and does not count subscribers.
+        Kind::Postgres => &[
+            "other_data",
+            "dropping_a_stream_ends_its_subscription",
+            "a_dropped_subscribe_leaves_no_subscription",
+        ],
+        Kind::MySql => &["notifications"],
+    };
+    [&everywhere, own].concat()
+}
+
+/// A store of its own on the server, and a proxy with which a rule can fail without disturbing the
+/// others.
+struct OnStore {
+    name: String,
+    proxy: Proxy,
+    store: Arc<Store>,
+    kind: Kind,
+    other: OnceLock<Store>,
+}
+
+impl OnStore {
+    fn new(kind: Kind, store: &Arc<Store>, name: String) -> Self {
+        let url = store.server().add_store(&name).unwrap();
+        Self {
+            name,
+            proxy: store.proxy_for(&url),
+            store: Arc::clone(store),
+            kind,
+            other: OnceLock::new(),
+        }
+    }
+}
+
+#[async_trait]
+impl Subject for OnStore {
+    async fn open(&self) -> Arc<dyn LockNode> {
+        open(&self.proxy.url())
+    }
+
+    async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {
+        Ok(open(&self.other.get_or_init(|| self.kind.start()).url()))
+    }
+
+    fn secrets(&self) -> Result<Vec<String>, Lacking> {
+        if !self.proxy.url().contains(PASSWORD) {
+            return Err(Lacking::because("the URL has no password"));
+        }
+        Ok(vec![PASSWORD.into()])
+    }
+
+    async fn put_foreign(&self, resource: &Resource) -> Result<(), Lacking> {
+        let server = self.store.server();
+        if_supported(server.put_foreign(&self.name, resource.as_str()))
+    }
+
+    async fn read_foreign(&self, resource: &Resource) -> Result<Vec<u8>, Lacking> {
+        let server = self.store.server();
+        if_supported(server.read_foreign(&self.name, resource.as_str())).map(String::into_bytes)
+    }
+
+    async fn cut_connections(&self) -> Result<(), Lacking> {
+        self.proxy.cut();
+        Ok(())
+    }
+
+    async fn make_unreachable(&self) -> Result<(), Lacking> {
+        self.proxy.refuse();
+        self.proxy.cut();
+        Ok(())
+    }
+}
+
+fn if_supported<T>(result: Result<T, ServerError>) -> Result<T, Lacking> {
+    match result {
+        Err(error @ ServerError::Unsupported(_)) => Err(Lacking::because(error.to_string())),
+        other => Ok(other.unwrap()),
+    }
+}
