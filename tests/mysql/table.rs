@@ -81,11 +81,13 @@ async fn the_sweep_deletes_old_rows_and_skips_a_locked_one() {
 async fn the_sweep_works_with_safe_updates() {
     let server = MySql::start().unwrap();
     create_table(&server, &server.url());
-    let old = "INSERT INTO redlocks VALUES ('old', 'x', 0); SET GLOBAL sql_safe_updates = 1";
+    // MariaDB would accept the deletion of a single row.
+    let old = "INSERT INTO redlocks VALUES ('a', 'x', 0), ('b', 'x', 0);
+        SET GLOBAL sql_safe_updates = 1";
     server.sql(old).unwrap();
     let store = MySqlStore::open(server.url()).unwrap();
     let mut connection = store.connect().await.unwrap();
-    assert_eq!(connection.sweep(10).await.unwrap(), 1);
+    assert_eq!(connection.sweep(10).await.unwrap(), 2);
 }
 
 /// A snapshot keeps deleted rows in the index, so each search of the sweep takes long.
