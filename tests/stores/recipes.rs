@@ -198,6 +198,21 @@ async fn another_candidate_follows_a_leader_that_stops(kind: Kind) {
     }
 }
 
+on_each_store!(a_handle_leads_after_another_one_has_resigned);
+async fn a_handle_leads_after_another_one_has_resigned(kind: Kind) {
+    let (server, [a, b]) = start(kind);
+    let first = a.leader("l").spawn();
+    let old = timeout(LONG, first.elected()).await.unwrap().unwrap();
+    let second = b.leader("l").spawn();
+    wait_for_waiters(&a, "l", queued(&server)).await;
+    assert!(second.term().is_none());
+    first.resign().await;
+    let new = timeout(LONG, second.elected()).await.unwrap().unwrap();
+    assert!(!old.loss().is_valid() && old.fence() < new.fence());
+    second.resign().await;
+    assert!(!a.is_locked("l").await.unwrap());
+}
+
 on_each_store!(an_administrator_lists_and_resets_locks);
 async fn an_administrator_lists_and_resets_locks(kind: Kind) {
     let (server, [admin, holder, waiter]) = start(kind);

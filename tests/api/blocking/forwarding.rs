@@ -224,3 +224,27 @@ fn invalid_names_are_rejected() {
     assert!(matches!(error, Error::Config(_)), "{error}");
     assert_eq!(nodes.count_calls(), 0);
 }
+
+#[test]
+fn a_handle_leads_until_it_resigns_or_is_dropped() {
+    let nodes = Nodes::new();
+    let spawn = |owner: &str| {
+        let election = nodes.redlock().leader("l").progress_timeout(LONG);
+        let election = election.configure_lock(|lock| lock.ttl(LONG).owner(owner));
+        election.spawn().unwrap()
+    };
+    let first = spawn("first");
+    let term = first.elected(LONG).unwrap().unwrap();
+    assert_eq!(term.token().owner(), Some("first"));
+    let second = spawn("second");
+    assert!(second.elected(20 * MS).unwrap().is_none());
+    assert!(first.term().is_some() && second.term().is_none());
+
+    first.resign().unwrap();
+    assert!(!term.loss().is_valid());
+    let next = second.elected(LONG).unwrap().unwrap();
+    assert!(next.fence() > term.fence());
+    drop(second);
+    assert_eq!(next.loss().lost(LONG).unwrap(), None);
+    assert!(!next.loss().is_valid());
+}

@@ -3,6 +3,7 @@
 mod caching;
 mod caching_outages;
 mod leader;
+mod leadership;
 mod once;
 mod reentrant;
 mod rw_lock;

@@ -438,7 +438,7 @@ impl<'a> Working<'a> {
         // The recorder sees no guard of these.
         let is_exclusive = matches!(
             day.usage,
-            Usage::Run | Usage::Job | Usage::PeriodicJob | Usage::Leader
+            Usage::Run | Usage::Job | Usage::PeriodicJob | Usage::Leader | Usage::LeadershipHandle
         );
         if is_exclusive && !state.working.is_empty() {
             day.recorder

@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use futures::{StreamExt, channel::mpsc, future::BoxFuture};
+use futures::{FutureExt, StreamExt, channel::mpsc, future::BoxFuture, select_biased};
 use redlock_core::{ComputeError, Error, Redlock};
 use redlock_testkit::MemoryCache;
 
@@ -21,6 +21,7 @@ pub(super) enum Usage {
     Job,
     PeriodicJob,
     Leader,
+    LeadershipHandle,
     CachedValue,
 }
 
@@ -37,7 +38,7 @@ pub(super) struct Call {
 }
 
 impl Usage {
-    pub(super) const ALL: [Self; 11] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::Waiting,
         Self::Trying,
         Self::Run,
@@ -48,6 +49,7 @@ impl Usage {
         Self::Job,
         Self::PeriodicJob,
         Self::Leader,
+        Self::LeadershipHandle,
         Self::CachedValue,
     ];
 
@@ -131,6 +133,18 @@ impl Usage {
                     .leader(name)
                     .run_with_shutdown(signal.next(), term)
                     .await;
+            }
+            Self::LeadershipHandle => {
+                let leadership = redlock.leader(name).spawn();
+                loop {
+                    let loss = leadership.elected().await?.loss();
+                    select_biased! {
+                        _ = loss.lost().fuse() => {}
+                        () = work().fuse() => break,
+                    }
+                }
+                leadership.resign().await;
+                return Ok(());
             }
             Self::CachedValue => {
                 let value = redlock.get_or_compute(&cache, format!("{name}:{round}"), HOUR);
