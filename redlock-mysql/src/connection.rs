@@ -7,7 +7,7 @@ use std::{
 };
 
 use redlock_core::{FailureKind, NodeError, NodeInfo, async_trait};
-use redlock_records::{Record, RecordConnection, RecordKey, Snapshot, StoreTime};
+use redlock_records::{OldRecord, Record, RecordConnection, RecordKey, Snapshot, StoreTime};
 use sqlx::{
     ConnectOptions, Executor, FromRow, MySqlConnection,
     mysql::{MySqlConnectOptions, MySqlRow},
@@ -115,7 +115,7 @@ impl RecordConnection for Connection {
         Ok(Snapshot::new(StoreTime::from_micros(now), records))
     }
 
-    async fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> Result<bool, NodeError> {
+    async fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> Result<bool, NodeError> {
         let table = &self.database.table;
         let statement = old.map_or_else(|| table.insert(), |_| table.update());
         let mut query = sqlx::query(&statement)
@@ -123,7 +123,7 @@ impl RecordConnection for Connection {
             .bind(new.keep_until.as_micros())
             .bind(new.key.as_str().as_bytes());
         if let Some(old) = old {
-            query = query.bind(old);
+            query = query.bind(old.data());
         }
         match query.execute(&mut self.server).await {
             Ok(result) => Ok(result.rows_affected() == 1),

@@ -6,7 +6,7 @@ use redlock_core::{
     FailureKind, Fence, NodeError, Operation, Request, Resource, ResourceSet, Token, Ttl,
 };
 
-use crate::{Record, RecordKey, Snapshot, StoreTime};
+use crate::{OldRecord, Record, RecordKey, Snapshot, StoreTime};
 
 pub(crate) const TTL: Duration = Duration::from_secs(10);
 
@@ -34,8 +34,9 @@ impl Table {
         )
     }
 
-    pub(crate) fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> bool {
-        let is_unchanged = self.records.get(&new.key).map(|record| &*record.data) == old;
+    pub(crate) fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> bool {
+        let current = self.records.get(&new.key).map(|record| &*record.data);
+        let is_unchanged = current == old.map(OldRecord::data);
         if is_unchanged {
             self.records.insert(new.key.clone(), new.clone());
         }

@@ -25,5 +25,5 @@ pub use time::StoreTime;
 #[cfg(feature = "node")]
 pub use {
     node::RecordNode,
-    store::{Record, RecordConnection, RecordKey, RecordStore, Snapshot},
+    store::{OldRecord, Record, RecordConnection, RecordHolder, RecordKey, RecordStore, Snapshot},
 };

@@ -1,6 +1,6 @@
 //! What a store implements, and the values that it receives and returns.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use redlock_core::{NodeError, NodeInfo, async_trait};
 
@@ -49,6 +49,22 @@ pub trait RecordStore: Send + Sync + 'static {
     fn info(&self) -> NodeInfo {
         NodeInfo::new()
     }
+
+    /// By how much two readings of the store's clock at the same moment can differ. That is the
+    /// resolution of the clock if it is coarser than a millisecond, plus the difference between the
+    /// clocks of the servers. Default: zero.
+    ///
+    /// Each lock stays in the store this much longer than its holder believes. So after a crash, the
+    /// next holder waits longer too.
+    fn clock_tolerance(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// How often a node [sweeps](RecordConnection::sweep) while it is used for locks. Default: every
+    /// ten seconds.
+    fn sweep_interval(&self) -> Duration {
+        Duration::from_secs(10)
+    }
 }
 
 /// A connection to a [`RecordStore`].
@@ -63,7 +79,8 @@ pub trait RecordStore: Send + Sync + 'static {
 ///   alone.
 /// * All records and times come from the primary, and none from a cache. **A read must fail on a
 ///   replica**, because a request that is refused writes nothing.
-/// * All servers that accept writes have the same time.
+/// * All servers that accept writes have the same time, within the store's
+///   [tolerance](RecordStore::clock_tolerance).
 /// * A swap is never sent twice, also not by the client library.
 /// * Only [`sweep`](Self::sweep) deletes records.
 ///
@@ -74,23 +91,27 @@ pub trait RecordStore: Send + Sync + 'static {
 /// block the others.
 #[async_trait]
 pub trait RecordConnection: Send {
-    /// Returns the store's time and the committed data of these records, both from one request.
-    /// There is at least one key.
+    /// Returns the store's time and the committed data of these records, both from one request. If
+    /// that takes several requests, return the earliest of their times. There is at least one key.
     ///
-    /// The time is rounded down. The clock must count milliseconds, or a smaller unit.
+    /// The time is rounded down. A clock that is coarser than a millisecond needs a
+    /// [tolerance](RecordStore::clock_tolerance).
     ///
     /// # Errors
     ///
     /// [`NodeError`] if the store did not answer, or is not the primary.
     async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot, NodeError>;
 
-    /// Stores a record if its key has exactly the data `old`, in one atomic step. `None`
-    /// means that the key must be absent. Returns whether the record was stored.
+    /// Stores a record in one atomic step, if its key still has the record `old`. `None` means that the
+    /// key must be absent. Returns whether the record was stored.
+    ///
+    /// Compare either all [data](OldRecord::data) of the old record, or its
+    /// [version](OldRecord::version). The node always reads before it swaps, on the same connection.
     ///
     /// # Errors
     ///
     /// [`NodeError`] if the outcome is uncertain. **`Ok(false)` promises that nothing was written.**
-    async fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> Result<bool, NodeError>;
+    async fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> Result<bool, NodeError>;
 
     /// Returns the first `limit` keys that follow `after`, in ascending order.
     ///
@@ -109,18 +130,33 @@ pub trait RecordConnection: Send {
     /// This may take several requests, such as a search and a deletion for each record. But each
     /// deletion must itself check that the record is still due, or has not changed since the search.
     ///
+    /// The node calls this again while it deletes at least 16 records. So a store with slow deletions
+    /// can stop at a few dozen, to stay within the time limit.
+    ///
     /// # Errors
     ///
     /// [`NodeError`] if the store did not answer. This fails no lock.
     async fn sweep(&mut self, limit: u32) -> Result<u64, NodeError>;
+
+    /// Checks that [`sweep`](Self::sweep) has the permissions that it needs, and deletes nothing.
+    /// `redlock doctor` calls this, because a sweep that fails reports no error.
+    ///
+    /// # Errors
+    ///
+    /// [`NodeError`] if a permission is missing. By default, the check succeeds.
+    async fn check_sweep(&mut self) -> Result<(), NodeError> {
+        Ok(())
+    }
 
     /// Ends a connection that has been idle, for servers that log an abrupt end. By default, the
     /// connection is just dropped.
     async fn close(self: Box<Self>) {}
 }
 
-/// The key of a record: 1 to 64 digits and lower-case ASCII letters. So it needs no escaping, and no
-/// collation can confuse two keys.
+/// The key of a record, such as `scheduler-a02ba163f3a02db22fdd14b310119f1a`.
+///
+/// It has 1 to 63 digits, lower-case ASCII letters and `-`, and neither begins nor ends with `-`. So it
+/// needs no escaping, and is a valid name and label in Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
 pub struct RecordKey(pub(crate) String);
 
@@ -129,8 +165,10 @@ impl RecordKey {
     #[must_use]
     pub fn parse(key: impl AsRef<[u8]>) -> Option<Self> {
         let key = str::from_utf8(key.as_ref()).ok()?;
-        let is_allowed = |byte: u8| byte.is_ascii_digit() || byte.is_ascii_lowercase();
-        let is_valid = (1..=64).contains(&key.len()) && key.bytes().all(is_allowed);
+        let is_allowed = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'z' | b'-');
+        let is_valid = (1..=63).contains(&key.len())
+            && key.bytes().all(is_allowed)
+            && key.trim_matches('-') == key;
         is_valid.then(|| Self(key.to_owned()))
     }
 
@@ -153,21 +191,85 @@ pub struct Record {
     pub data: Vec<u8>,
     /// After this time, the store may [delete](RecordConnection::sweep) the record.
     pub keep_until: StoreTime,
+    /// The holder of the lock, for a store that can show it to people. `None` if the record is not
+    /// that of a held lock. A store need not keep this.
+    pub holder: Option<RecordHolder>,
+}
+
+/// The holder of a [`Record`], as it is shown to people. It contains no secret.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecordHolder {
+    /// The owner label, or else the host name and the process ID. `unnamed` if it has neither.
+    pub name: String,
+    /// When the lock expires in the store, unless it is renewed.
+    pub until: StoreTime,
+}
+
+/// A record that a read has returned, and that a [swap](RecordConnection::swap) replaces.
+#[derive(Clone, derive_more::Debug)]
+pub struct OldRecord {
+    #[debug(skip)]
+    data: Vec<u8>,
+    version: Option<String>,
+}
+
+impl OldRecord {
+    /// The data. They contain the secret token of the holder, so keep them out of errors.
+    #[must_use]
+    pub fn data(&self) -> &[u8] {
+        &self.data
+    }
+
+    /// The version, if the read has [returned one](Snapshot::with_versions).
+    #[must_use]
+    pub fn version(&self) -> Option<&str> {
+        self.version.as_deref()
+    }
 }
 
 /// The result of a [read](RecordConnection::read).
-#[derive(Clone, derive_more::Debug)]
+#[derive(Clone, Debug)]
 pub struct Snapshot {
     pub(crate) now: StoreTime,
-    #[debug(skip)]
-    pub(crate) records: BTreeMap<RecordKey, Vec<u8>>,
+    pub(crate) records: BTreeMap<RecordKey, OldRecord>,
 }
 
 impl Snapshot {
     /// Creates a snapshot from the store's time, and the key and data of each record that exists.
     #[must_use]
     pub fn new(now: StoreTime, records: impl IntoIterator<Item = (RecordKey, Vec<u8>)>) -> Self {
-        let records = records.into_iter().collect();
+        let old = |(key, data)| {
+            (
+                key,
+                OldRecord {
+                    data,
+                    version: None,
+                },
+            )
+        };
+        let records = records.into_iter().map(old).collect();
+        Self { now, records }
+    }
+
+    /// The same, for a store that compares versions instead of data. A swap gets the version back.
+    ///
+    /// The version must change with each write, and must not repeat after the record was deleted.
+    #[must_use]
+    pub fn with_versions(
+        now: StoreTime,
+        records: impl IntoIterator<Item = (RecordKey, Vec<u8>, String)>,
+    ) -> Self {
+        let old = |(key, data, version)| {
+            (
+                key,
+                OldRecord {
+                    data,
+                    version: Some(version),
+                },
+            )
+        };
+        let records = records.into_iter().map(old).collect();
         Self { now, records }
     }
 }

@@ -50,7 +50,7 @@ mod subscriptions;
 mod suite;
 mod turns;
 
-use std::{borrow::Cow, fmt, sync::Arc};
+use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
 use redlock_core::{LockNode, Resource, Runtime, Token, TokioRuntime, Ttl, async_trait};
 
@@ -74,6 +74,12 @@ pub trait Subject: Send + Sync {
     /// The clock that the store uses, and a runtime for tasks. Default: tokio.
     fn runtime(&self) -> Arc<dyn Runtime> {
         Arc::new(TokioRuntime::new())
+    }
+
+    /// By how much two readings of the store's clock at the same moment can differ, if that clock is
+    /// coarser than a millisecond. Default: zero.
+    fn clock_tolerance(&self) -> Duration {
+        Duration::ZERO
     }
 
     /// Confirms that the node sends notifications only when a request asks for them.

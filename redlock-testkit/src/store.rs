@@ -8,7 +8,7 @@ use redlock_core::{
 };
 use redlock_records::{
     StoreTime,
-    rules::{self, Lock, Rejection, State},
+    rules::{self, Clock, Lock, Rejection, State},
 };
 use smallvec::SmallVec;
 
@@ -223,6 +223,12 @@ impl Store {
 impl From<ServerTime> for StoreTime {
     fn from(time: ServerTime) -> Self {
         Self::from_micros((time.millis() * 1000).cast_signed())
+    }
+}
+
+impl From<ServerTime> for Clock {
+    fn from(time: ServerTime) -> Self {
+        Self::exact(time.into())
     }
 }
 

@@ -20,8 +20,8 @@ mod server;
 
 pub use self::server::{MySql, MySqlOptions};
 
-/// The SQL expression for the key of a lock's record.
+/// The key of a lock's record, as an SQL string.
 #[must_use]
 pub fn key_of(name: &str) -> String {
-    format!("LEFT(SHA2('{name}', 256), 60)")
+    format!("'{}'", crate::store::record_key(name))
 }

@@ -11,6 +11,8 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use sha2::{Digest, Sha256};
+
 use crate::{
     mysql::MySql,
     postgres::Postgres,
@@ -145,6 +147,16 @@ pub trait StoreServer: Debug + Send {
 
 /// The password of the application. The search for secrets recognizes it.
 pub const PASSWORD: &str = "right-secret";
+
+/// The key under which a store of records keeps a lock with a short name.
+#[must_use]
+pub fn record_key(name: &str) -> String {
+    let hash = format!("{:x}", Sha256::digest(name));
+    let words = name.split(|letter: char| !letter.is_ascii_alphanumeric());
+    let mut parts: Vec<_> = words.filter(|word| !word.is_empty()).collect();
+    parts.push(&hash[..32]);
+    parts.join("-").to_lowercase()
+}
 
 /// A running server of any kind, which several futures can control. Its methods panic if they fail.
 #[derive(Debug)]

@@ -31,10 +31,9 @@ use self::{
     turns::Turns,
 };
 use crate::{
-    rules::State,
+    rules::{Clock, State},
     session::{Result, Session},
     store::{RecordConnection, RecordStore},
-    time::StoreTime,
 };
 
 /// A node that keeps its locks in a [`RecordStore`]. It supports fencing, several resources, queues,
@@ -46,7 +45,7 @@ use crate::{
 /// All requests run on the library's thread. So locks are renewed while the program's runtime is
 /// blocked, and released after it has ended.
 ///
-/// While it is used for locks, the node deletes old records every ten seconds. A fence counter stays
+/// While it is used for locks, the node [deletes old records](RecordStore::sweep_interval). A fence counter stays
 /// for a week. Fencing tokens grow as long as no client pauses for longer than that within an acquire.
 ///
 /// A server keeps working on a step that the node has given up. So while logins or swaps time out,
@@ -71,7 +70,7 @@ struct Inner {
     first_request: Once,
     /// The identity of the store. It has none before its first lock.
     id: Mutex<Option<ServerId>>,
-    next_sweep: Mutex<Instant>,
+    last_sweep: Mutex<Option<Instant>>,
 }
 
 /// Receives the result of some work.
@@ -94,6 +93,22 @@ impl RecordNode {
         Self::on(Pool::new(Arc::clone(&self.0.pool.store), Risks::Reject))
     }
 
+    /// Checks that the node may [delete old records](RecordConnection::check_sweep). It deletes none.
+    ///
+    /// # Errors
+    ///
+    /// [`NodeError`] if a permission is missing, or if the store did not answer.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future changes nothing.
+    pub async fn check_sweep(&self) -> std::result::Result<(), NodeError> {
+        let pool = Arc::clone(&self.0.pool);
+        let check = async move { pool.get().await.check_sweep().await };
+        let task = self.thread()?.spawn(check);
+        task.await.map_err(|_| panicked(self.label()))?
+    }
+
     fn on(pool: Pool) -> Self {
         Self(Arc::new(Inner {
             pool: Arc::new(pool),
@@ -102,7 +117,7 @@ impl RecordNode {
             thread: RuntimeThread::default(),
             first_request: Once::new(),
             id: Mutex::default(),
-            next_sweep: Mutex::new(Instant::now()),
+            last_sweep: Mutex::default(),
         }))
     }
 
@@ -155,7 +170,8 @@ impl RecordNode {
             if callers.iter().all(Caller::is_closed) {
                 return;
             }
-            let mut session = Session::new(pool.store.label(), &mut connection);
+            let mut session = Session::new(pool.store.label(), &mut connection)
+                .with_tolerance(pool.store.clock_tolerance());
             let result = work(&mut session).await;
             let result = result.map_err(|error| error.with_delivery(session.delivery()));
             drop((connection, turn));
@@ -188,7 +204,7 @@ impl RecordNode {
     }
 
     /// Returns the store's time, and the state of each resource.
-    async fn read(&self, names: &[Resource]) -> Result<(StoreTime, Vec<State>)> {
+    async fn read(&self, names: &[Resource]) -> Result<(Clock, Vec<State>)> {
         let names = names.to_vec();
         self.run(&[], |session| {
             async move { session.states(&names).await }.boxed()
@@ -221,23 +237,18 @@ impl RecordNode {
 
     /// Starts a sweep in the background, unless the last one began recently.
     fn sweep_if_due(&self) {
-        let mut due = locked(&self.0.next_sweep);
-        let now = Instant::now();
-        if *due <= now
+        let interval = self.0.pool.store.sweep_interval();
+        let mut last = locked(&self.0.last_sweep);
+        if last.is_none_or(|last| last.elapsed() >= interval)
             && let Ok(thread) = self.thread()
         {
-            *due = now + SWEEP_INTERVAL;
+            *last = Some(Instant::now());
             let pool = Arc::clone(&self.0.pool);
-            // Other requests get their turn between two batches. After an error, the next sweep
+            // Other requests get their turn between two steps. After an error, the next sweep
             // does the rest.
             thread.spawn(async move {
-                while pool
-                    .get()
-                    .await
-                    .sweep(SWEEP_BATCH)
-                    .await
-                    .is_ok_and(|count| count >= SWEEP_BATCH.into())
-                {}
+                let step = async || pool.get().await.sweep(SWEEP_BATCH).await;
+                while step().await.is_ok_and(|count| count >= SWEEP_BACKLOG) {}
             });
         }
     }
@@ -282,13 +293,13 @@ impl LockNode for RecordNode {
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState> {
-        let (now, states) = self.read(slice::from_ref(resource)).await?;
-        Ok(states[0].inspect(now))
+        let (clock, states) = self.read(slice::from_ref(resource)).await?;
+        Ok(states[0].inspect(clock))
     }
 
     async fn inspect_all(&self, resources: &ResourceSet) -> Result<Vec<KeyState>> {
-        let (now, states) = self.read(resources.as_slice()).await?;
-        Ok(states.iter().map(|state| state.inspect(now)).collect())
+        let (clock, states) = self.read(resources.as_slice()).await?;
+        Ok(states.iter().map(|state| state.inspect(clock)).collect())
     }
 
     fn connect(&self) -> Option<BoxFuture<'_, Result<()>>> {
@@ -360,5 +371,8 @@ const CAPABILITIES: [Capability; 5] = [
     Capability::AtMostOnce,
 ];
 
-const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 const SWEEP_BATCH: u32 = 256;
+
+/// A step that deletes this many records may have left more. Fewer can just be the locks that were
+/// released since the previous step, and a busy store would then be swept without end.
+const SWEEP_BACKLOG: u64 = 16;

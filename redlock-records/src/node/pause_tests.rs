@@ -14,7 +14,7 @@ use tokio::{
 
 use super::*;
 use crate::{
-    Record, RecordKey, Snapshot,
+    OldRecord, Record, RecordKey, Snapshot,
     fixtures::{Table, acquire, request},
 };
 
@@ -109,7 +109,7 @@ impl RecordConnection for Server {
         Ok(locked(&self.table).read(keys))
     }
 
-    async fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> Result<bool> {
+    async fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> Result<bool> {
         sleep(ROUND_TRIP).await;
         if self.receive().await? == Health::Contended {
             return Ok(false);

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     session::Result,
-    store::{Record, RecordConnection, RecordKey, RecordStore, Snapshot},
+    store::{OldRecord, Record, RecordConnection, RecordKey, RecordStore, Snapshot},
 };
 
 /// A store, and a few connections to it.
@@ -184,7 +184,7 @@ impl RecordConnection for Pooled<'_> {
         })
     }
 
-    async fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> Result<bool> {
+    async fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> Result<bool> {
         // The swap after a pause needs a new connection, because the old ones may lead to a former
         // primary. Nothing is written, so the request reads again.
         let is_outdated = |open: &mut Open| self.pool.writes.has_pause_ended_since(open.since);
@@ -215,6 +215,12 @@ impl RecordConnection for Pooled<'_> {
         }
         let mut open = self.take().await?;
         let result = self.pool.write(open.connection.sweep(limit)).await;
+        self.finish(open, result)
+    }
+
+    async fn check_sweep(&mut self) -> Result<()> {
+        let mut open = self.take().await?;
+        let result = self.pool.in_time(open.connection.check_sweep()).await;
         self.finish(open, result)
     }
 }

@@ -15,7 +15,7 @@ use tokio::{task::yield_now, time::sleep};
 
 use super::*;
 use crate::{
-    Record, RecordKey, Snapshot,
+    OldRecord, Record, RecordKey, Snapshot, StoreTime,
     fixtures::{RELEASE, TTL, Table, acquire, closed, extend, name, request},
 };
 
@@ -78,7 +78,7 @@ impl RecordConnection for Store {
         Ok(snapshot)
     }
 
-    async fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> Result<bool> {
+    async fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> Result<bool> {
         suffer(&self.0.swap_faults).await?;
         Ok(self.table().swap(old, new))
     }
@@ -88,7 +88,8 @@ impl RecordConnection for Store {
     }
 
     async fn sweep(&mut self, limit: u32) -> Result<u64> {
-        Ok(self.table().sweep(limit))
+        // A store may take smaller steps than it is allowed to.
+        Ok(self.table().sweep(limit.min(32)))
     }
 
     async fn close(self: Box<Self>) {
@@ -272,6 +273,7 @@ async fn a_lock_starts_a_sweep_of_all_old_records() {
             key: RecordKey(number.to_string()),
             data: Vec::new(),
             keep_until: StoreTime::default(),
+            holder: None,
         };
         store.table().swap(None, &record);
     }

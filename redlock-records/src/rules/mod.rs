@@ -3,6 +3,7 @@
 //!
 //! [`Operation`] and [`LockNode`](redlock_core::LockNode#queues) state these rules in words.
 
+mod clock;
 mod queue;
 mod state;
 
@@ -11,6 +12,7 @@ use std::{slice, time::Duration};
 use redlock_core::{FailureKind, Fence, Operation, Reply, Request, Token, Ttl, Vote};
 
 pub use self::{
+    clock::Clock,
     queue::Queue,
     state::{Expiring, Lock, State},
 };
@@ -30,36 +32,32 @@ pub struct Rejection {
 /// # Errors
 ///
 /// A [`Rejection`] if the request cannot be executed.
-pub fn execute(
-    states: &mut [State],
-    request: &Request,
-    now: StoreTime,
-) -> Result<Reply, Rejection> {
+pub fn execute(states: &mut [State], request: &Request, clock: Clock) -> Result<Reply, Rejection> {
     let token = &request.token;
     Ok(match (request.operation, states) {
-        (Operation::Acquire { ttl, fence: None }, states) => acquire(states, request, ttl, now),
+        (Operation::Acquire { ttl, fence: None }, states) => acquire(states, request, ttl, clock),
         (
             Operation::Acquire {
                 ttl,
                 fence: Some(fence),
             },
             [state],
-        ) => acquire_fenced(state, request, ttl, fence, now)?,
-        (Operation::RaiseFence(fence), [state]) => raise_fence(state, token, fence, now).into(),
-        (Operation::Extend { ttl }, states) => extend(states, token, ttl, now).into(),
-        (Operation::Release { notify: false }, states) => release(states, token, now).into(),
-        (Operation::Release { notify: true }, states) => hand_over(states, request, now).into(),
+        ) => acquire_fenced(state, request, ttl, fence, clock)?,
+        (Operation::RaiseFence(fence), [state]) => raise_fence(state, token, fence, clock).into(),
+        (Operation::Extend { ttl }, states) => extend(states, token, ttl, clock).into(),
+        (Operation::Release { notify: false }, states) => release(states, token, clock).into(),
+        (Operation::Release { notify: true }, states) => hand_over(states, request, clock).into(),
         _ => return Err(UNSUPPORTED),
     })
 }
 
 /// Takes all resources, or none. One that the token already holds keeps its expiry.
-fn acquire(states: &mut [State], request: &Request, ttl: Ttl, now: StoreTime) -> Reply {
-    let refusal = |state: &State| state.refusal(&request.token, request.ticket, now);
+fn acquire(states: &mut [State], request: &Request, ttl: Ttl, clock: Clock) -> Reply {
+    let refusal = |state: &State| state.refusal(&request.token, request.ticket, clock);
     let Some(vote) = states.iter().find_map(refusal) else {
         for state in states.iter_mut().filter(|state| state.lock.hold.is_none()) {
-            let hold = Expiring::new(request.token.clone(), expiry(ttl, now));
-            state.grant(hold, request.ticket, now);
+            let hold = Expiring::new(request.token.clone(), clock.expiry(ttl));
+            state.grant(hold, request.ticket, clock.now);
         }
         return Vote::granted().into();
     };
@@ -76,7 +74,7 @@ fn acquire(states: &mut [State], request: &Request, ttl: Ttl, now: StoreTime) ->
             refusing = vec![refusing.swap_remove(index)];
         }
         for state in refusing {
-            state.join(ticket, now);
+            state.join(ticket, clock.now);
         }
     }
     let numbers = || states.iter().flat_map(State::ticket_numbers);
@@ -96,48 +94,48 @@ fn acquire_fenced(
     request: &Request,
     ttl: Ttl,
     fence: Fence,
-    now: StoreTime,
+    clock: Clock,
 ) -> Result<Reply, Rejection> {
     if state.is_free_for(request.ticket) {
-        let last = raised(state.lock.counter, fence, DAY, now).max(counter_at(now));
+        let last = raised(state.lock.counter, fence, DAY, clock.now).max(counter_at(clock.now));
         if last == Fence::MAX {
             return Err(COUNTER_EXHAUSTED);
         }
         state.lock.counter = Some(Fence::new(last.get() + 1));
     }
-    let mut reply = acquire(slice::from_mut(state), request, ttl, now);
+    let mut reply = acquire(slice::from_mut(state), request, ttl, clock);
     if let Some(counter) = state.lock.counter {
         reply.vote = reply.vote.with_fence(counter);
     }
     Ok(reply)
 }
 
-fn raise_fence(state: &mut State, token: &Token, fence: Fence, now: StoreTime) -> Vote {
-    if let Some(refusal) = unless_all_held(slice::from_ref(state), token, now) {
+fn raise_fence(state: &mut State, token: &Token, fence: Fence, clock: Clock) -> Vote {
+    if let Some(refusal) = unless_all_held(slice::from_ref(state), token, clock) {
         return refusal;
     }
-    let counter = raised(state.lock.counter, fence, 3 * DAY, now);
+    let counter = raised(state.lock.counter, fence, 3 * DAY, clock.now);
     state.lock.counter = Some(counter);
     Vote::granted().with_fence(counter)
 }
 
 /// Extends the holds of all resources, or of none. It never shortens one.
-fn extend(states: &mut [State], token: &Token, ttl: Ttl, now: StoreTime) -> Vote {
-    if let Some(refusal) = unless_all_held(states, token, now) {
+fn extend(states: &mut [State], token: &Token, ttl: Ttl, clock: Clock) -> Vote {
+    if let Some(refusal) = unless_all_held(states, token, clock) {
         return refusal;
     }
     for hold in states
         .iter_mut()
         .filter_map(|state| state.lock.hold.as_mut())
     {
-        hold.until = hold.until.max(expiry(ttl, now));
+        hold.until = hold.until.max(clock.expiry(ttl));
     }
     Vote::granted()
 }
 
 /// Frees the resources that this token holds. Granted if it held all of them.
-fn release(states: &mut [State], token: &Token, now: StoreTime) -> Vote {
-    let refusal = unless_all_held(states, token, now);
+fn release(states: &mut [State], token: &Token, clock: Clock) -> Vote {
+    let refusal = unless_all_held(states, token, clock);
     for state in states {
         state.lock.hold.take_if(|hold| hold.value == *token);
     }
@@ -146,11 +144,11 @@ fn release(states: &mut [State], token: &Token, now: StoreTime) -> Vote {
 
 /// Like [`release`], but stores the request's ticket, and reserves each freed resource for the
 /// first one in its queue.
-fn hand_over(states: &mut [State], request: &Request, now: StoreTime) -> Vote {
-    let refusal = unless_all_held(states, &request.token, now);
+fn hand_over(states: &mut [State], request: &Request, clock: Clock) -> Vote {
+    let refusal = unless_all_held(states, &request.token, clock);
     for state in states {
         if let Some(ticket) = request.ticket {
-            state.join(ticket, now);
+            state.join(ticket, clock.now);
         }
         if state
             .lock
@@ -158,25 +156,19 @@ fn hand_over(states: &mut [State], request: &Request, now: StoreTime) -> Vote {
             .take_if(|hold| hold.value == request.token)
             .is_some()
         {
-            state.pass_on(now);
+            state.pass_on(clock.now);
         }
     }
     refusal.unwrap_or(Vote::granted())
 }
 
 /// Returns a refusal unless the token has all resources. It names another holder, if there is one.
-fn unless_all_held(states: &[State], token: &Token, now: StoreTime) -> Option<Vote> {
+fn unless_all_held(states: &[State], token: &Token, clock: Clock) -> Option<Vote> {
     let by_another = states
         .iter()
-        .find_map(|state| state.refusal(token, None, now));
+        .find_map(|state| state.refusal(token, None, clock));
     let is_missing = states.iter().any(|state| state.lock.hold.is_none());
     by_another.or(is_missing.then_some(Vote::not_held()))
-}
-
-/// The last microsecond of a hold. The TTL is rounded up to milliseconds, so that the hold also lasts
-/// long enough on a clock that counts only those.
-fn expiry(ttl: Ttl, now: StoreTime) -> StoreTime {
-    now.after(Duration::from_millis(ttl.as_millis()))
 }
 
 /// The counter, or `fence` if that is larger, and at most `limit` ahead of the clock.

@@ -1,6 +1,6 @@
 use redlock_core::{Fence, KeyState, LockEntry, Resource, Ticket, Token, Vote};
 
-use super::queue::Queue;
+use super::{clock::Clock, queue::Queue};
 use crate::time::StoreTime;
 
 /// All that a node knows about one resource.
@@ -63,17 +63,18 @@ impl State {
     }
 
     /// The answer to [`LockNode::inspect`](redlock_core::LockNode::inspect).
-    pub fn inspect(&self, now: StoreTime) -> KeyState {
+    pub fn inspect(&self, clock: Clock) -> KeyState {
         match (&self.lock.hold, self.reserved_for()) {
-            (Some(hold), _) => KeyState::held(hold.value.clone(), Some(hold.until.since(now))),
+            (Some(hold), _) => KeyState::held(hold.value.clone(), clock.remaining(hold.until)),
             (None, Some(ticket)) => KeyState::Reserved(ticket),
             (None, None) => KeyState::Free,
         }
     }
 
     /// The entry for [`LockNode::list`](redlock_core::LockNode::list), unless the resource is free.
-    pub fn entry(&self, resource: Resource, now: StoreTime) -> Option<LockEntry> {
-        let remaining = self.lock.hold.as_ref().map(|hold| hold.until.since(now));
+    pub fn entry(&self, resource: Resource, clock: Clock) -> Option<LockEntry> {
+        let hold = self.lock.hold.as_ref();
+        let remaining = hold.and_then(|hold| clock.remaining(hold.until));
         let entry = LockEntry::new(resource, self.holder().cloned(), remaining);
         (!self.is_free_for(None)).then(|| entry.with_waiting(self.queue.tickets().len()))
     }
@@ -98,7 +99,7 @@ impl State {
         &self,
         token: &Token,
         ticket: Option<Ticket>,
-        now: StoreTime,
+        clock: Clock,
     ) -> Option<Vote> {
         let (holder, until) = match (&self.lock.hold, self.lock.reservation) {
             (Some(hold), _) if hold.value != *token => (hold.value.fingerprint(), hold.until),
@@ -107,7 +108,7 @@ impl State {
             }
             _ => return None,
         };
-        Some(Vote::held_by(holder, Some(until.since(now))))
+        Some(Vote::held_by(holder, clock.remaining(until)))
     }
 
     /// Takes a resource that [is free](Self::is_free_for) for this ticket.

@@ -23,7 +23,7 @@ fn send(
     let mut request = Request::new(Resource::new("r").unwrap(), token, operation);
     request.ticket = ticket.map(|number| Ticket::after(number - 1, 0, Duration::from_secs(1)));
     state.expire(now);
-    execute(slice::from_mut(state), &request, now).map(|reply| reply.vote)
+    execute(slice::from_mut(state), &request, Clock::exact(now)).map(|reply| reply.vote)
 }
 
 fn acquire_for(seconds: u64, fence: Option<u64>) -> Operation {

@@ -1,45 +1,60 @@
 //! The stored form of a resource: two records, each a line that an administrator can read.
 //!
 //! ```text
-//! key           data
-//! <hash>        redlocks1 <name> held,<token>,<until> fence,<counter> reserved,<ticket>,<until>
-//! <hash>q       redlocks1 <name> queue,<until>,<ticket>,<ticket>
+//! key                   data
+//! <words>-<hash>        redlocks1 <name> held,<token>,<until> fence,<counter> reserved,<ticket>,<until>
+//! <words>-<hash>-queue  redlocks1 <name> queue,<until>,<ticket>,<ticket>
 //! ```
 //!
 //! Each field after the name is left out if it is empty. Times are microseconds since 1970. Later
 //! versions must be able to read this format.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
-use redlock_core::{Fence, OsRandom, Random, RandomError, Resource, ServerId, Token};
+use redlock_core::{Fence, Holder, OsRandom, Random, RandomError, Resource, ServerId, Token};
 use sha2::{Digest, Sha256};
 
 use crate::{
     rules::{Expiring, Lock, Queue, State},
-    store::{Record, RecordKey},
+    store::{Record, RecordHolder, RecordKey},
     time::StoreTime,
 };
 
-/// The key of the record of a lock. It is a hash, so the length of the name does not matter.
+/// The key of the record of a lock. It begins with the first words of the name, for people. Only the
+/// hash at its end tells names apart, so their length and their other characters do not matter.
 pub(super) fn lock_key(name: &Resource) -> RecordKey {
     let mut hash = format!("{:x}", Sha256::digest(name.as_str()));
     hash.truncate(HASH_DIGITS);
-    RecordKey(hash)
+    match first_words(name.as_str()).as_str() {
+        "" => RecordKey(hash),
+        words => RecordKey(format!("{words}-{hash}")),
+    }
+}
+
+/// The ASCII letters and digits at the start of a name, in lower case. One `-` stands for each run of
+/// other characters between them.
+fn first_words(name: &str) -> String {
+    let words = name.split(|letter: char| !letter.is_ascii_alphanumeric());
+    let words = words.filter(|word| !word.is_empty());
+    let letters = words.flat_map(|word| word.chars().chain(['-']));
+    let start: String = letters.take(READABLE_LENGTH).collect();
+    start.trim_end_matches('-').to_ascii_lowercase()
 }
 
 pub(super) fn is_lock_key(key: &RecordKey) -> bool {
-    key.as_str().len() == HASH_DIGITS
+    let last_word = key.as_str().rsplit('-').next();
+    last_word.is_some_and(|word| word.len() == HASH_DIGITS)
 }
 
 /// The key of the queue that belongs to the record of a lock.
 pub(super) fn queue_key(lock: &RecordKey) -> RecordKey {
-    RecordKey(format!("{lock}q"))
+    RecordKey(format!("{lock}-queue"))
 }
 
 /// The key of the record that identifies the store.
 pub(super) fn identity_key() -> RecordKey {
-    RecordKey("id".to_owned())
+    RecordKey("redlocks-id".to_owned())
 }
 
 pub(super) fn new_identity() -> Result<Record, RandomError> {
@@ -49,6 +64,7 @@ pub(super) fn new_identity() -> Result<Record, RandomError> {
         key: identity_key(),
         data: format!("{:032x}", u128::from_be_bytes(random)).into_bytes(),
         keep_until: StoreTime::MAX,
+        holder: None,
     })
 }
 
@@ -81,6 +97,16 @@ pub(super) fn lock_record(name: &Resource, lock: &Lock) -> Record {
         key: lock_key(name),
         data: line.into_bytes(),
         keep_until,
+        holder: lock.hold.as_ref().map(shown_holder),
+    }
+}
+
+fn shown_holder(hold: &Expiring<Token>) -> RecordHolder {
+    // The time matters only for the age of the hold, which is not shown.
+    let holder = Holder::of(&hold.value, UNIX_EPOCH);
+    RecordHolder {
+        name: holder.name().unwrap_or("unnamed").to_owned(),
+        until: hold.until,
     }
 }
 
@@ -94,6 +120,7 @@ pub(super) fn queue_record(name: &Resource, queue: &Queue) -> Record {
         key: queue_key(&lock_key(name)),
         data: line.into_bytes(),
         keep_until: queue.until().unwrap_or_default(),
+        holder: None,
     }
 }
 
@@ -153,8 +180,10 @@ const PREFIX: &str = "redlocks1 ";
 /// These characters are written as `%XX`, and so is everything outside ASCII.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b',');
 
-/// Leaves room for a suffix in a key of 64 characters.
-const HASH_DIGITS: usize = 60;
+// With these lengths, the key of a queue has at most 63 characters. If two names ever had the same
+// key, the record of one would be in an unknown format for the other.
+const READABLE_LENGTH: usize = 24;
+const HASH_DIGITS: usize = 32;
 
 /// How long a counter stays after the clock has reached its value.
 ///
@@ -188,7 +217,7 @@ mod tests {
     /// Clients of different versions share these bytes. Do not change them.
     #[test]
     fn the_bytes_of_the_records_are_pinned() {
-        let key = "49d2204d3738339523bbf4ed457335d8920c5e30e78709da9f2d7b4be789";
+        let key = "orders-1-49d2204d3738339523bbf4ed457335d8";
         let held = Lock {
             hold: Some(Expiring::new(
                 Token::from_bytes(b"a,\xff@web/1").unwrap(),
@@ -225,11 +254,47 @@ mod tests {
         let record = queue_record(&name(), &queue);
         let tickets = "000000000000002:0000000007:01000,000000000000003:0000000007:01000";
         let data = format!("{header} queue,50,{tickets}");
-        assert_eq!(text(&record), (&*format!("{key}q"), &*data, 50));
+        assert_eq!(text(&record), (&*format!("{key}-queue"), &*data, 50));
         let mut decoded = State::default();
         decode_queue(&name(), &record.data, &mut decoded).unwrap();
         assert_eq!(decoded.queue, queue);
-        assert_eq!(identity_key().as_str(), "id");
+        assert_eq!(identity_key().as_str(), "redlocks-id");
+    }
+
+    #[test]
+    fn a_key_begins_with_the_words_of_its_name_and_is_valid() {
+        for (name, start) in [
+            ("scheduler", "scheduler-"),
+            ("{Shop}::Orders/7!", "shop-orders-7-"),
+            ("ключ", ""),
+            (&"long".repeat(100), "longlonglonglonglonglong-"),
+            (&"abcde ".repeat(100), "abcde-abcde-abcde-abcde-"),
+        ] {
+            let key = lock_key(&Resource::new(name).unwrap());
+            let hash = key.as_str().strip_prefix(start).unwrap();
+            assert_eq!(hash.len(), 32, "{key}");
+            let queue = queue_key(&key);
+            assert!(is_lock_key(&key) && !is_lock_key(&queue));
+            for key in [key, queue] {
+                assert_eq!(RecordKey::parse(key.as_str()), Some(key));
+            }
+        }
+        assert!(!is_lock_key(&identity_key()));
+    }
+
+    #[test]
+    fn a_record_shows_its_holder_but_not_the_token() {
+        let owned = Token::from_bytes("0123456789".repeat(4) + "@web-3").unwrap();
+        let foreign = Token::from_bytes("secret").unwrap();
+        for (token, expected) in [(owned, "web-3"), (foreign, "unnamed")] {
+            let lock = Lock {
+                hold: Some(Expiring::new(token, at(30))),
+                ..Lock::default()
+            };
+            let holder = lock_record(&name(), &lock).holder.unwrap();
+            assert_eq!((&*holder.name, holder.until), (expected, at(30)));
+        }
+        assert_eq!(lock_record(&name(), &Lock::default()).holder, None);
     }
 
     #[test]

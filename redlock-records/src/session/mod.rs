@@ -1,7 +1,7 @@
 //! The loop of a request: read the records with the store's time, apply the rules, and swap what
 //! has changed. It needs no runtime.
 //!
-//! One token holds a resource at a time, because each swap replaces exactly the bytes on which its
+//! One token holds a resource at a time, because each swap replaces exactly the record on which its
 //! decision rests. A swap may arrive late, but its expiry counts from the time of the read. So the
 //! lock then lasts no longer than its holder has asked for.
 
@@ -11,7 +11,7 @@ mod random_tests;
 #[cfg(test)]
 mod tests;
 
-use std::slice;
+use std::{slice, time::Duration};
 
 use redlock_core::{
     Cursor, Delivery, FailureKind, LockPage, NodeError, Operation, Reply, Request, Resource,
@@ -19,8 +19,8 @@ use redlock_core::{
 };
 
 use crate::{
-    rules::{self, Queue, Rejection, State},
-    store::{Record, RecordConnection, RecordKey, Snapshot},
+    rules::{self, Clock, Queue, Rejection, State},
+    store::{OldRecord, Record, RecordConnection, RecordKey, Snapshot},
     time::StoreTime,
 };
 
@@ -29,6 +29,7 @@ pub(crate) type Result<T> = std::result::Result<T, NodeError>;
 /// The reads and swaps of one request.
 pub(crate) struct Session<'a> {
     label: &'a str,
+    tolerance: Duration,
     connection: &'a mut dyn RecordConnection,
     delivery: Delivery,
 }
@@ -45,7 +46,7 @@ struct Stored {
 /// What a read has found under a key.
 enum Found {
     Absent,
-    Data(Vec<u8>),
+    Record(OldRecord),
     /// Data of another version or program, which must not be overwritten.
     UnknownFormat,
 }
@@ -55,9 +56,16 @@ impl<'a> Session<'a> {
         let delivery = Delivery::NotSent;
         Self {
             label,
+            tolerance: Duration::ZERO,
             connection,
             delivery,
         }
+    }
+
+    /// Sets the [tolerance](crate::RecordStore::clock_tolerance) of the store's clock.
+    pub(crate) const fn with_tolerance(mut self, tolerance: Duration) -> Self {
+        self.tolerance = tolerance;
+        self
     }
 
     /// The delivery of an error at this point. From the first swap on, the request may have taken
@@ -85,10 +93,10 @@ impl<'a> Session<'a> {
         rule: impl Fn(&mut State, StoreTime) -> T,
     ) -> Result<T> {
         for _ in 0..MAX_CONFLICTS {
-            let (now, stored) = self.read_one(name).await?;
+            let (clock, stored) = self.read_one(name).await?;
             self.check_format(slice::from_ref(&stored))?;
             let mut state = stored.state.clone();
-            let output = rule(&mut state, now);
+            let output = rule(&mut state, clock.now);
             if self.write(&stored, &state).await? {
                 return Ok(output);
             }
@@ -97,10 +105,13 @@ impl<'a> Session<'a> {
     }
 
     /// Returns the store's time, and the state of each resource.
-    pub(crate) async fn states(&mut self, names: &[Resource]) -> Result<(StoreTime, Vec<State>)> {
-        let (now, stored) = self.read(names).await?;
+    pub(crate) async fn states(&mut self, names: &[Resource]) -> Result<(Clock, Vec<State>)> {
+        let (clock, stored) = self.read(names).await?;
         self.check_format(&stored)?;
-        Ok((now, stored.into_iter().map(|stored| stored.state).collect()))
+        Ok((
+            clock,
+            stored.into_iter().map(|stored| stored.state).collect(),
+        ))
     }
 
     /// Returns a page of locks. It leaves out records in an unknown format.
@@ -116,11 +127,12 @@ impl<'a> Session<'a> {
         }
         let wanted = with_queues(keys.iter().cloned());
         let mut snapshot = self.connection.read(&wanted).await?;
+        let clock = self.clock_of(&snapshot);
         let locks = keys.iter().filter_map(|key| {
-            let name = format::decode_name(snapshot.records.get(key)?)?;
+            let name = format::decode_name(snapshot.records.get(key)?.data())?;
             let Stored { name, state, .. } = Stored::take(name, &mut snapshot);
             let is_wanted = name.as_str().starts_with(prefix);
-            state.entry(name, snapshot.now).filter(|_| is_wanted)
+            state.entry(name, clock).filter(|_| is_wanted)
         });
         Ok(LockPage::new(locks.collect(), next))
     }
@@ -129,8 +141,8 @@ impl<'a> Session<'a> {
     pub(crate) async fn identity(&mut self) -> Result<Option<ServerId>> {
         let key = format::identity_key();
         let snapshot = self.connection.read(slice::from_ref(&key)).await?;
-        let data = snapshot.records.get(&key);
-        Ok(data.map(|data| format::server_id(data)))
+        let record = snapshot.records.get(&key);
+        Ok(record.map(|record| format::server_id(record.data())))
     }
 
     /// Reads the identity of the store, and gives it one if necessary.
@@ -153,8 +165,8 @@ impl<'a> Session<'a> {
         let mut granted = 0;
         let mut taken = Vec::new();
         for _ in 0..MAX_CONFLICTS + names.len() {
-            let (now, stored) = self.read(&names[granted..]).await?;
-            let (states, answer) = self.decide(request, &stored, now);
+            let (clock, stored) = self.read(&names[granted..]).await?;
+            let (states, answer) = self.decide(request, &stored, clock);
             let written = self.write_until_conflict(&stored, &states).await?;
             taken.extend(newly_held(&stored[..written], &states));
             if written == stored.len() {
@@ -173,11 +185,11 @@ impl<'a> Session<'a> {
         &self,
         request: &Request,
         stored: &[Stored],
-        now: StoreTime,
+        clock: Clock,
     ) -> (Vec<State>, Result<Reply>) {
         let mut states: Vec<_> = stored.iter().map(|stored| stored.state.clone()).collect();
         let rejected = |why: Rejection| self.error(why.kind, why.reason);
-        let mut apply_rules = || rules::execute(&mut states, request, now).map_err(rejected);
+        let mut apply_rules = || rules::execute(&mut states, request, clock).map_err(rejected);
         let answer = match (self.check_format(stored), request.operation) {
             (Ok(()), _) => apply_rules(),
             // A release fails too, but it still frees the resources that it can read.
@@ -238,24 +250,31 @@ impl<'a> Session<'a> {
     async fn swap(&mut self, old: &Found, new: &Record) -> Result<bool> {
         let old = match old {
             Found::Absent => None,
-            Found::Data(data) => Some(data.as_slice()),
+            Found::Record(record) => Some(record),
             Found::UnknownFormat => return Ok(false),
         };
         self.delivery = Delivery::Unknown;
         self.connection.swap(old, new).await
     }
 
-    async fn read(&mut self, names: &[Resource]) -> Result<(StoreTime, Vec<Stored>)> {
+    async fn read(&mut self, names: &[Resource]) -> Result<(Clock, Vec<Stored>)> {
         let keys = with_queues(names.iter().map(format::lock_key));
         let mut snapshot = self.connection.read(&keys).await?;
-        let now = snapshot.now;
+        let clock = self.clock_of(&snapshot);
         let take = |name: &Resource| Stored::take(name.clone(), &mut snapshot);
-        Ok((now, names.iter().map(take).collect()))
+        Ok((clock, names.iter().map(take).collect()))
     }
 
-    async fn read_one(&mut self, name: &Resource) -> Result<(StoreTime, Stored)> {
-        let (now, mut stored) = self.read(slice::from_ref(name)).await?;
-        Ok((now, stored.remove(0)))
+    async fn read_one(&mut self, name: &Resource) -> Result<(Clock, Stored)> {
+        let (clock, mut stored) = self.read(slice::from_ref(name)).await?;
+        Ok((clock, stored.remove(0)))
+    }
+
+    const fn clock_of(&self, snapshot: &Snapshot) -> Clock {
+        Clock {
+            now: snapshot.now,
+            tolerance: self.tolerance,
+        }
     }
 
     fn check_format(&self, stored: &[Stored]) -> Result<()> {
@@ -283,7 +302,7 @@ impl Stored {
         let mut state = State::default();
         let mut take = |key, decode: format::Decode| match snapshot.records.remove(&key) {
             None => Found::Absent,
-            Some(data) if decode(&name, &data, &mut state).is_some() => Found::Data(data),
+            Some(old) if decode(&name, old.data(), &mut state).is_some() => Found::Record(old),
             Some(_) => Found::UnknownFormat,
         };
         let key = format::lock_key(&name);

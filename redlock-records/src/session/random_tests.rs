@@ -246,8 +246,8 @@ impl RecordConnection for Connection {
         self.send(move |table| table.read(&keys)).await
     }
 
-    async fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> Result<bool> {
-        let old = old.map(<[u8]>::to_vec);
+    async fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> Result<bool> {
+        let old = old.cloned();
         let new = new.clone();
         let flaw = self.flaw;
         self.send(move |table| {
@@ -255,7 +255,7 @@ impl RecordConnection for Connection {
                 table.records.insert(new.key.clone(), new);
                 return true;
             }
-            table.swap(old.as_deref(), &new)
+            table.swap(old.as_ref(), &new)
         })
         .await
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use redlock_core::{Fence, NodeResponse, Ticket, Token, async_trait};
+use redlock_core::{Fence, KeyState, NodeResponse, Refusal, Ticket, Token, Ttl, async_trait};
 
 use super::*;
 use crate::fixtures::{RELEASE, Table, acquire, closed, extend, name, request};
@@ -20,7 +20,7 @@ impl<F: FnMut(&mut Table, &Record) -> Result<()> + Send> RecordConnection for In
         Ok(self.table.read(keys))
     }
 
-    async fn swap(&mut self, old: Option<&[u8]>, new: &Record) -> Result<bool> {
+    async fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> Result<bool> {
         (self.before_swap)(self.table, new)?;
         Ok(self.table.swap(old, new))
     }
@@ -90,6 +90,7 @@ fn put_unknown(table: &mut Table, key: RecordKey) -> Record {
         key,
         data: b"redlocks2".into(),
         keep_until: StoreTime::MAX,
+        holder: None,
     };
     table.records.insert(record.key.clone(), record.clone());
     record
@@ -157,6 +158,102 @@ fn a_late_swap_does_not_lengthen_the_lock() {
     );
     assert_eq!(vote.unwrap(), Vote::granted());
     assert_eq!(state(&mut table, "a").holder(), None);
+}
+
+/// Executes a request at this real time, in milliseconds. The clock of the server that answers is
+/// `skew` milliseconds ahead, and shows only whole seconds.
+fn call_on_coarse_clock(
+    table: &mut Table,
+    tolerance: Duration,
+    (time, skew): (i64, i64),
+    request: &Request,
+) -> Vote {
+    table.now = StoreTime::from_micros((time + skew) / 1000 * 1_000_000);
+    let before_swap = |_: &mut Table, _: &Record| Ok(());
+    let mut connection = Interrupted { table, before_swap };
+    let mut session = Session::new("store", &mut connection).with_tolerance(tolerance);
+    session.call(request).now_or_never().unwrap().unwrap().vote
+}
+
+/// Counts the cases in which another client gets a lock before the TTL of its holder has passed.
+fn early_takeovers(tolerance: Duration, ttl: i64, skew: i64) -> usize {
+    let operation = Operation::Acquire {
+        ttl: Ttl::new(Duration::from_millis(ttl.unsigned_abs())).unwrap(),
+        fence: None,
+    };
+    let is_early = |start: &i64| {
+        let mut table = Table::default();
+        let mut acquire = |token, time| {
+            call_on_coarse_clock(&mut table, tolerance, time, &request("a", token, operation))
+        };
+        assert_eq!(acquire("holder", (*start, 0)), Vote::granted());
+        acquire("next", (start + ttl - 1, skew)) == Vote::granted()
+    };
+    (0..1000).step_by(50).filter(is_early).count()
+}
+
+#[test]
+fn a_lock_on_a_coarse_clock_lasts_for_its_ttl_only_with_the_tolerance() {
+    let tolerance = Duration::from_secs(2);
+    for (ttl, skew) in [(2_500, 0), (2_999, 0), (2_999, 1_000), (3_000, 1_000)] {
+        assert_eq!(early_takeovers(tolerance, ttl, skew), 0, "{ttl} {skew}");
+        assert_ne!(
+            early_takeovers(Duration::ZERO, ttl, skew),
+            0,
+            "{ttl} {skew}"
+        );
+    }
+}
+
+#[test]
+fn the_tolerance_is_never_reported_as_remaining_time() {
+    let mut table = Table::default();
+    let mut call = |seconds: i64, request: Request| {
+        call_on_coarse_clock(
+            &mut table,
+            Duration::from_secs(2),
+            (1000 * seconds, 0),
+            &request,
+        )
+    };
+    let mut remaining_at = |seconds| {
+        call(0, request("a", "holder", acquire(None)));
+        match call(seconds, request("a", "waiter", acquire(None))) {
+            Vote::Refused(Refusal::HeldByAnother { remaining, .. }) => remaining,
+            other => panic!("{other:?}"),
+        }
+    };
+    let expected = [Some(10), Some(1), None, None].map(|time| time.map(Duration::from_secs));
+    assert_eq!([0, 9, 10, 12].map(&mut remaining_at), expected);
+
+    let longest = Operation::Extend { ttl: Ttl::MAX };
+    assert_eq!(call(0, request("a", "holder", longest)), Vote::granted());
+    let clock = Clock {
+        now: table.now,
+        tolerance: Duration::from_secs(2),
+    };
+    let KeyState::Held { remaining, .. } = state(&mut table, "a").inspect(clock) else {
+        panic!("the lock is gone");
+    };
+    assert_eq!(remaining, Some(Ttl::MAX.get()));
+}
+
+#[test]
+fn the_tolerance_lengthens_no_reservation_and_no_queue() {
+    let states = [0, 2].map(|seconds| {
+        let mut table = Table::default();
+        for request in [
+            request("a", "holder", acquire(None)),
+            poll(1),
+            poll(2),
+            request("a", "holder", RELEASE),
+        ] {
+            call_on_coarse_clock(&mut table, Duration::from_secs(seconds), (0, 0), &request);
+        }
+        state(&mut table, "a")
+    });
+    assert_eq!(states[0].reserved_for(), Some(ticket(1)));
+    assert_eq!(states[0], states[1]);
 }
 
 #[test]

@@ -91,17 +91,19 @@ pub(super) async fn a_new_counter_starts_from_the_clock(context: &Context<'_>) -
         (YEAR_2001..YEAR_2200).contains(&first.get()),
         "the first counter is {first}."
     );
-    context.sleep(Duration::from_millis(50)).await;
+    let tolerance = context.subject.clock_tolerance();
+    let pause = Duration::from_millis(50) + tolerance;
+    context.sleep(pause).await;
     let second = acquire(context, &resource("second"), &mine, Fence::default()).await?;
     let difference = second
         .get()
         .checked_sub(first.get())
         .map(Duration::from_micros);
     let least = Duration::from_millis(40);
-    let most = context.now().since(start) + Duration::from_millis(20);
+    let most = context.now().since(start) + Duration::from_millis(20) + tolerance;
     ensure!(
         difference.is_some_and(|difference| (least..=most).contains(&difference)),
-        "counters that started at least 50 ms apart were {first} and {second}."
+        "counters that started at least {pause:?} apart were {first} and {second}."
     );
     Ok(())
 }

@@ -48,7 +48,7 @@ async fn a_dropped_handle_ends_its_term_and_takes_part_no_more() {
     let start = Instant::now();
     drop(leader);
     assert_eq!(term.loss().lost().await, None);
-    assert_eq!(start.elapsed(), 0 * MS);
+    assert!(start.elapsed().is_zero());
     sleep(5 * SECOND).await;
     assert_eq!(nodes.count_keys(), 0);
 }

@@ -2,6 +2,7 @@
 
 mod admin;
 mod broken;
+mod coarse_clock;
 mod defect;
 mod fencing;
 mod memory;
