@@ -14,6 +14,7 @@ pub use self::store_kind::StoreKind;
 /// let three = redlocks::open(["redis://a", "redis://b", "redis://c"])?;
 /// let database = redlocks::open("postgres://app@db/shop")?; // needs the feature `postgres`
 /// let other = redlocks::open("mysql://app@db/shop")?; // needs the feature `mysql`
+/// let in_pod = redlocks::open("kubernetes://")?; // needs the feature `kubernetes-ring`
 /// # Ok(())
 /// # }
 /// ```
@@ -51,6 +52,7 @@ pub fn builder<Kind>(urls: impl IntoUrls<Kind>) -> Result<RedlockBuilder, Error>
             StoreKind::Redis => add_redis(builder, url, index)?,
             StoreKind::Postgres => add_postgres(builder, url).map_err(at_index)?,
             StoreKind::MySql => add_mysql(builder, url).map_err(at_index)?,
+            StoreKind::Kubernetes => add_kubernetes(builder, url).map_err(at_index)?,
         };
     }
     Ok(builder)
@@ -105,6 +107,18 @@ fn add_mysql(builder: RedlockBuilder, url: &str) -> Result<RedlockBuilder, Error
 #[cfg(not(feature = "mysql"))]
 fn add_mysql(_: RedlockBuilder, _: &str) -> Result<RedlockBuilder, Error> {
     Err(ConfigError::new("a MySQL URL needs the feature `mysql`: enable it").into())
+}
+
+#[cfg(feature = "kubernetes")]
+fn add_kubernetes(builder: RedlockBuilder, url: &str) -> Result<RedlockBuilder, Error> {
+    let store = redlock_kubernetes::KubernetesStore::open(url)?;
+    Ok(builder.node(redlock_records::RecordNode::new(store)))
+}
+
+#[cfg(not(feature = "kubernetes"))]
+fn add_kubernetes(_: RedlockBuilder, _: &str) -> Result<RedlockBuilder, Error> {
+    let message = "a Kubernetes URL needs the feature `kubernetes-ring` or `kubernetes-aws-lc`";
+    Err(ConfigError::new(format!("{message}: enable one")).into())
 }
 
 #[cfg(any(feature = "fred", feature = "redis-rs"))]

@@ -97,6 +97,7 @@ pub(crate) enum Kind {
     EvenNumber,
     SingleNode,
     NoNotifications,
+    NoSweep,
     // Notes:
     NoFencing,
     NoQueue,
@@ -155,7 +156,8 @@ impl Kind {
             | Self::Clock
             | Self::EvenNumber
             | Self::SingleNode
-            | Self::NoNotifications => Severity::Risk,
+            | Self::NoNotifications
+            | Self::NoSweep => Severity::Risk,
             Self::NoFencing
             | Self::NoQueue
             | Self::NoListing

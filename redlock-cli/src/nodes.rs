@@ -5,6 +5,7 @@ use std::{env, fmt::Display, fs, path::Path, time::Duration};
 use redlocks::{
     IntoUrls, Redlock, RedlockBuilder, StoreKind,
     adapter::NodeUrl,
+    kubernetes::KubernetesStore,
     node::Ttl,
     postgres::{PostgresConfig, PostgresNode},
     records::RecordNode,
@@ -45,6 +46,14 @@ pub(crate) fn configs(common: &Common) -> Result<Vec<NodeConfig>, Outcome> {
                     mysql::store(common, url).map_err(|error| invalid_node(index, error))?;
                 NodeConfig::Records(RecordsConfig {
                     setup_sql: Some(store.setup_sql()),
+                    node: RecordNode::new(store),
+                })
+            }
+            StoreKind::Kubernetes => {
+                let store =
+                    KubernetesStore::open(url).map_err(|error| invalid_node(index, error))?;
+                NodeConfig::Records(RecordsConfig {
+                    setup_sql: None,
                     node: RecordNode::new(store),
                 })
             }

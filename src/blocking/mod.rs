@@ -31,6 +31,7 @@ pub use reentrant::{Reentrant, ReentrantGuard};
 /// Any error from the async function, and [`Error::CannotBlock`](crate::Error::CannotBlock).
 #[cfg(any(
     feature = "fred",
+    feature = "kubernetes",
     feature = "mysql",
     feature = "postgres",
     feature = "redis-rs"

@@ -12,6 +12,8 @@ pub enum StoreKind {
     Postgres,
     /// MySQL or MariaDB.
     MySql,
+    /// The Leases of Kubernetes.
+    Kubernetes,
 }
 
 impl StoreKind {
@@ -26,6 +28,7 @@ impl StoreKind {
         match scheme {
             "postgres" | "postgresql" => Ok(Self::Postgres),
             "mysql" | "mariadb" => Ok(Self::MySql),
+            "kubernetes" => Ok(Self::Kubernetes),
             _ if is_redis(&scheme.to_ascii_lowercase()) => Ok(Self::Redis),
             _ => Err(ConfigError::new(format!(
                 "the URL has no known scheme: begin it with {}",
@@ -68,6 +71,7 @@ fn enabled_schemes() -> String {
         ("unix://", has_redis && cfg!(unix)),
         ("postgres://", cfg!(feature = "postgres")),
         ("mysql://", cfg!(feature = "mysql")),
+        ("kubernetes://", cfg!(feature = "kubernetes")),
     ];
     let enabled: Vec<_> = schemes
         .into_iter()

@@ -59,7 +59,10 @@ fn a_mistyped_scheme_gets_a_list_of_the_known_ones() {
         let error = redlocks::open(["redis://a", url]).unwrap_err().to_string();
         let start = "node 2: the URL has no known scheme: begin it with redis://, rediss://, ";
         assert!(error.starts_with(start), "{error}");
-        assert!(error.ends_with(", postgres:// or mysql://"), "{error}");
+        assert!(
+            error.ends_with(", postgres://, mysql:// or kubernetes://"),
+            "{error}"
+        );
         assert!(!error.contains("secret"), "{error}");
     }
 }

@@ -345,7 +345,8 @@ async fn a_store_that_works_or_dies_shows_no_secret(kind: Kind) {
     search.check(&["Unreachable"]);
 }
 
-on_each_store!(a_wrong_password_or_url_shows_no_secret);
+// A URL of Kubernetes has no password.
+on_each_store!(a_wrong_password_or_url_shows_no_secret, except: kubernetes);
 async fn a_wrong_password_or_url_shows_no_secret(kind: Kind) {
     let store = kind.start();
     let with_password = |password| store.url().replace(store::PASSWORD, password);

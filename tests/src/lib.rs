@@ -10,6 +10,8 @@ pub mod busy_lock;
 pub mod fuzz;
 pub mod history;
 #[cfg(feature = "harness")]
+pub mod kubernetes;
+#[cfg(feature = "harness")]
 pub mod mysql;
 #[cfg(feature = "harness")]
 pub mod outages;
@@ -63,6 +65,7 @@ mod docs {
         guarantees "docs/guarantees.md"
         holding "docs/holding.md"
         jobs "docs/jobs.md"
+        kubernetes "docs/kubernetes.md"
         leaders "docs/leaders.md"
         managed "docs/managed.md"
         mysql "docs/mysql.md"

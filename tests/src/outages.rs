@@ -18,6 +18,8 @@
 
 mod harness;
 #[cfg(feature = "full")]
+mod on_kubernetes;
+#[cfg(feature = "full")]
 mod on_mysql;
 mod on_postgres;
 mod on_redis;
@@ -177,6 +179,7 @@ where
         Kind::Redis => run(outage, 1, connect).await,
         Kind::Postgres => run_with(on_postgres::prepare(outage, Route::Direct)?, 1, connect).await,
         Kind::MySql => run_with(on_mysql::prepare(outage)?, 4, connect).await,
+        Kind::Kubernetes => run_with(on_kubernetes::prepare(outage)?, 8, connect).await,
     }
 }
 

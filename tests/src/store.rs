@@ -2,6 +2,7 @@
 //!
 //! [`on_each_store!`]: crate::on_each_store
 
+mod kubernetes;
 mod mysql;
 mod postgres;
 mod redis;
@@ -14,6 +15,7 @@ use std::{
 use sha2::{Digest, Sha256};
 
 use crate::{
+    kubernetes::Kubernetes,
     mysql::MySql,
     postgres::Postgres,
     server::{Proxy, Server, ServerError},
@@ -28,6 +30,8 @@ pub enum Kind {
     Postgres,
     /// MariaDB or MySQL.
     MySql,
+    /// The Leases of Kubernetes, through `kubectl proxy`.
+    Kubernetes,
 }
 
 impl Kind {
@@ -42,12 +46,13 @@ impl Kind {
             Self::Redis => Store::start::<Server>(),
             Self::Postgres => Store::start::<Postgres>(),
             Self::MySql => Store::start::<MySql>(),
+            Self::Kubernetes => Store::start::<Kubernetes>(),
         }
     }
 }
 
 /// Turns `async fn name(kind: Kind)` into a test for each store: `name::redis`, `name::postgres` and
-/// so on.
+/// so on. Those for Kubernetes are always ignored, and run with `scripts/kubernetes`.
 ///
 /// ```ignore
 /// on_each_store!(a_lock_is_granted);
@@ -76,6 +81,7 @@ macro_rules! on_each_store {
             test_on!(redis Redis $attributes);
             test_on!(postgres Postgres $attributes);
             test_on!(mysql MySql $attributes);
+            test_on!(kubernetes Kubernetes [#[ignore = "needs an API server"]]);
         }
     };
     (@test sync [$($attributes:tt)*] $name:ident $test:ident $kind:ident) => {

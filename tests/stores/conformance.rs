@@ -1,6 +1,9 @@
 //! The conformance suite of `redlock-testkit`.
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use futures::{StreamExt, stream};
 use redlock_testkit::conformance::{Lacking, Rule, Subject, assert_conforms};
@@ -47,6 +50,8 @@ fn lacking(kind: Kind) -> Vec<&'static str> {
             "a_dropped_subscribe_leaves_no_subscription",
         ],
         Kind::MySql => &["notifications"],
+        // `tests/kubernetes` searches errors for the token of the account.
+        Kind::Kubernetes => &["notifications", "no_credentials_are_shown"],
     };
     [&everywhere, own].concat()
 }
@@ -78,6 +83,13 @@ impl OnStore {
 impl Subject for OnStore {
     async fn open(&self) -> Arc<dyn LockNode> {
         open(&self.proxy.url())
+    }
+
+    fn clock_tolerance(&self) -> Duration {
+        match self.kind {
+            Kind::Kubernetes => Duration::from_secs(2),
+            _ => Duration::ZERO,
+        }
     }
 
     async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {

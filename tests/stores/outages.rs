@@ -50,15 +50,16 @@ outages! {
     lost_requests: LostRequests;
     a_request_that_arrives_late: LateRequest;
     a_wrong_password_made_right: WrongPassword;
-    a_replica_promoted: Replica;
-    failover: Failover;
+    // All API servers are equal, and hide the failovers of etcd.
+    a_replica_promoted: Replica, except: kubernetes;
+    failover: Failover, except: kubernetes;
     distant: Distant;
     closed_while_idle: ClosedWhileIdle;
     dead_connection: DeadConnection;
     dead_connection_while_reading: DeadConnectionWhileReading;
     // These two are about the commands of Redis.
-    rejected_subscriptions: RejectedSubscriptions, except: postgres, mysql;
-    rejected_queries: RejectedQueries, except: postgres, mysql;
+    rejected_subscriptions: RejectedSubscriptions, except: postgres, mysql, kubernetes;
+    rejected_queries: RejectedQueries, except: postgres, mysql, kubernetes;
 }
 
 on_each_store!(

@@ -44,7 +44,7 @@ async fn a_lock_that_is_not_renewed_passes_to_a_waiter(kind: Kind) {
 }
 
 // Waiters that poll get their turns, but in no fixed order.
-on_each_store!(waiters_get_the_lock_in_the_order_in_which_they_joined, except: mysql);
+on_each_store!(waiters_get_the_lock_in_the_order_in_which_they_joined, except: mysql, kubernetes);
 async fn waiters_get_the_lock_in_the_order_in_which_they_joined(kind: Kind) {
     let (_server, [holder, clients @ ..]) = start::<6>(kind);
     let guard = holder.lock("r").fenced().await.unwrap();

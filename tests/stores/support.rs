@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use redlocks::{
     Redlock, StoreKind,
+    kubernetes::KubernetesStore,
     mysql::MySqlStore,
     node::LockNode,
     postgres::{PostgresConfig, PostgresNode},
@@ -19,6 +20,7 @@ pub(crate) fn default_node(url: &str) -> Arc<dyn LockNode> {
         StoreKind::Redis => Arc::new(RedisNode::open(url).unwrap()),
         StoreKind::Postgres => Arc::new(PostgresNode::open(url).unwrap()),
         StoreKind::MySql => Arc::new(RecordNode::new(MySqlStore::open(url).unwrap())),
+        StoreKind::Kubernetes => Arc::new(RecordNode::new(KubernetesStore::open(url).unwrap())),
     }
 }
 

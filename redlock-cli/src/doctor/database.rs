@@ -43,6 +43,10 @@ pub(super) async fn read_records(config: &RecordsConfig) -> NodeInfo {
         return unusable(node, &error);
     }
     let mut found = examine(node).await;
+    if let Err(error) = node.check_sweep().await {
+        let text = format!("old records are never deleted: {error}");
+        found.risks.push((Kind::NoSweep, text));
+    }
     // The first lock gives the store its identity.
     if node.info().server_id().is_none() {
         let mut text =

@@ -12,6 +12,11 @@ use crate::{server::Proxy, store::StoreServer};
 
 /// A server whose requests can be counted. All outages but a few are the same for each kind.
 pub(super) trait Watched: Sized {
+    /// The proxy recognizes the requests that change a lock by this text.
+    const IN_EACH_WRITE: &str = TOKEN;
+    /// An extension may write nothing until the server's clock has advanced.
+    const CLOCK_RESOLUTION: Duration = Duration::ZERO;
+
     fn process(&mut self) -> &mut dyn StoreServer;
 
     /// How many such requests the server has executed.
@@ -270,8 +275,7 @@ pub(super) async fn in_time<T>(call: impl Future<Output = T>) -> Result<T, Faile
     ended.map_err(|_| "a call did not return within a minute".into())
 }
 
-/// The proxy recognizes requests by this token.
-pub(super) const TOKEN: &str = "token-of-the-test";
+const TOKEN: &str = "token-of-the-test";
 pub(super) const PASSWORD: &str = "passw0rd";
 /// No key expires during the test.
 const LONG: Ttl = Ttl::MAX;

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::{
     Failed, Outage,
     harness::{
-        ACQUIRE, EXTEND, Execution, Harness, PAUSE, RELEASE, TIMEOUT, TOKEN, Watched, ensure,
+        ACQUIRE, EXTEND, Execution, Harness, PAUSE, RELEASE, TIMEOUT, Watched, ensure,
         expect_granted, in_time, send, until,
     },
 };
@@ -98,15 +98,15 @@ async fn refused(harness: &mut Harness<impl Watched>, node: &dyn LockNode) -> Re
     harness.expect_recovery(node).await
 }
 
-async fn cut_in_reply(
-    harness: &mut Harness<impl Watched>,
+async fn cut_in_reply<S: Watched>(
+    harness: &mut Harness<S>,
     node: &dyn LockNode,
 ) -> Result<(), Failed> {
     for operation in [ACQUIRE, EXTEND, RELEASE] {
         prepare(harness, node, operation).await?;
         harness
             .proxy
-            .when_request_has(TOKEN, Direction::Replies, Flow::CutAfter(1));
+            .when_request_has(S::IN_EACH_WRITE, Direction::Replies, Flow::CutAfter(1));
         harness
             .expect_error(node, operation, Execution::Executed)
             .await?;
@@ -115,15 +115,15 @@ async fn cut_in_reply(
     Ok(())
 }
 
-async fn lost_replies(
-    harness: &mut Harness<impl Watched>,
+async fn lost_replies<S: Watched>(
+    harness: &mut Harness<S>,
     node: &dyn LockNode,
 ) -> Result<(), Failed> {
     for operation in [ACQUIRE, EXTEND, RELEASE] {
         prepare(harness, node, operation).await?;
         harness
             .proxy
-            .when_request_has(TOKEN, Direction::Replies, Flow::Lose);
+            .when_request_has(S::IN_EACH_WRITE, Direction::Replies, Flow::Lose);
         let lost = harness.proxy.traffic().replies.lost;
         let proxy = Arc::clone(&harness.proxy);
         let reset = async {
@@ -164,14 +164,14 @@ async fn lost_requests(
 
 /// No node can stop a late acquire from leaving a key until it expires or is released again.
 /// However, the node must not send the request twice.
-async fn late_request(
-    harness: &mut Harness<impl Watched>,
+async fn late_request<S: Watched>(
+    harness: &mut Harness<S>,
     node: &dyn LockNode,
 ) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     harness
         .proxy
-        .when_request_has(TOKEN, Direction::Requests, Flow::Hold);
+        .when_request_has(S::IN_EACH_WRITE, Direction::Requests, Flow::Hold);
     let proxy = Arc::clone(&harness.proxy);
     let strand = async {
         until("the request", || Ok(!proxy.is_armed())).await?;
@@ -298,17 +298,17 @@ async fn dead_connection_while_reading(
 }
 
 /// Sets up the key so that the next request with this operation is granted.
-async fn prepare(
-    harness: &Harness<impl Watched>,
+async fn prepare<S: Watched>(
+    harness: &Harness<S>,
     node: &dyn LockNode,
     operation: Operation,
 ) -> Result<(), Failed> {
     harness.warm_up(node).await?;
-    if operation == ACQUIRE {
-        Ok(())
-    } else {
-        expect_granted(node, "r", ACQUIRE).await
+    if operation != ACQUIRE {
+        expect_granted(node, "r", ACQUIRE).await?;
+        sleep(S::CLOCK_RESOLUTION).await;
     }
+    Ok(())
 }
 
 /// Checks that an acquire fails. Used when the server's command statistics are unavailable.

@@ -25,6 +25,12 @@ pub enum ServerError {
          mariadb-server-core), or set REDLOCKS_MYSQL to its path"
     )]
     NoMySql,
+    /// A program of Kubernetes is not installed.
+    #[error("the program `{0}` is not on the PATH: run these tests with `scripts/kubernetes`")]
+    NoKubernetes(&'static str),
+    /// The API server of Kubernetes has sent this response.
+    #[error("a request to the API server failed: {0}")]
+    Api(String),
     /// The harness cannot do this with this kind of server.
     #[error("this server does not support {0}")]
     Unsupported(&'static str),

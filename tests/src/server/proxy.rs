@@ -105,7 +105,8 @@ impl Proxy {
     }
 
     /// Whether [`when_request_has`](Self::when_request_has) still waits for its request.
-    pub(crate) fn is_armed(&self) -> bool {
+    #[must_use]
+    pub fn is_armed(&self) -> bool {
         self.state.is_armed()
     }
 

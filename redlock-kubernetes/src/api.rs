@@ -1,0 +1,225 @@
+//! The requests about Leases, over HTTP.
+
+use std::{fs, path::Path, sync::Arc, time::UNIX_EPOCH};
+
+use http_body_util::BodyExt;
+use hyper::{
+    HeaderMap, Method, Request, StatusCode,
+    body::Bytes,
+    header::{self, HeaderValue},
+};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::{
+    client::legacy::{Client, connect::HttpConnector},
+    rt::TokioExecutor,
+};
+use redlock_core::{FailureKind, NodeError};
+use redlock_records::{RecordKey, StoreTime};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use url::form_urlencoded;
+
+use crate::{
+    errors::{Problem, Status, root_cause, without_response},
+    lease::{Lease, LeaseList},
+    target::Target,
+    tls,
+};
+
+/// A client for the Leases of one namespace. Dropping it closes its sockets.
+///
+/// No read has a `resourceVersion`, so each answer is as new as etcd, and never from a stale cache.
+pub(crate) struct Api {
+    target: Arc<Target>,
+    client: HttpClient,
+}
+
+/// hyper repeats a request only if it has not begun to send it.
+enum HttpClient {
+    Plain(Client<HttpConnector, String>),
+    Encrypted(Client<HttpsConnector<HttpConnector>, String>),
+}
+
+/// The answer to a request, with the time of the server that gave it.
+pub(crate) struct Dated<T> {
+    pub(crate) now: StoreTime,
+    pub(crate) value: T,
+}
+
+type Result<T> = std::result::Result<T, NodeError>;
+
+impl Api {
+    /// Reads the authority of the account, which can be replaced. This opens no socket yet.
+    pub(crate) fn new(target: Arc<Target>) -> Result<Self> {
+        let mut tcp = HttpConnector::new();
+        tcp.set_nodelay(true);
+        let builder = Client::builder(TokioExecutor::new());
+        let Some(account) = &target.account else {
+            let client = HttpClient::Plain(builder.build(tcp));
+            return Ok(Self { target, client });
+        };
+        let file = account.join("ca.crt");
+        let config = tls::config(&file).map_err(|cause| unusable_file(&target, &file, cause))?;
+        tcp.enforce_http(false);
+        let connector = HttpsConnectorBuilder::new()
+            .with_tls_config(config)
+            .https_only()
+            .enable_http1()
+            .wrap_connector(tcp);
+        let client = HttpClient::Encrypted(builder.build(connector));
+        Ok(Self { target, client })
+    }
+
+    /// Reads one Lease, if it exists.
+    pub(crate) async fn get(&self, key: &RecordKey) -> Result<Dated<Option<Lease>>> {
+        let Dated { now, value } = self.send(GET, &format!("/{key}"), None).await?;
+        let value = value.map(|body| self.decode(&body)).transpose()?;
+        Ok(Dated { now, value })
+    }
+
+    /// Reads a page of the Leases that match a label selector. The first `page` is empty.
+    pub(crate) async fn list(&self, selector: &str, page: &str) -> Result<Dated<LeaseList>> {
+        let query = form_urlencoded::Serializer::new(String::new())
+            .append_pair("labelSelector", selector)
+            .append_pair("limit", PAGE_LENGTH)
+            .append_pair("continue", page)
+            .finish();
+        let Dated { now, value } = self.send(LIST, &format!("?{query}"), None).await?;
+        let value = self.decode(&value.unwrap_or_default())?;
+        Ok(Dated { now, value })
+    }
+
+    /// Creates a Lease. Returns false if one with its name exists.
+    pub(crate) async fn create(&self, lease: Value) -> Result<bool> {
+        self.write(CREATE, "", lease).await
+    }
+
+    /// Replaces a Lease. Returns false if it is gone, or has another version.
+    pub(crate) async fn update(&self, key: &RecordKey, lease: Value) -> Result<bool> {
+        self.write(UPDATE, &format!("/{key}"), lease).await
+    }
+
+    /// Deletes a Lease. Returns false if it is gone, or fails the preconditions in the `options`.
+    pub(crate) async fn delete(&self, key: &RecordKey, options: Value) -> Result<bool> {
+        self.write(DELETE, &format!("/{key}"), options).await
+    }
+
+    /// Checks the permission to delete Leases, without deleting one.
+    pub(crate) async fn check_delete(&self) -> Result<()> {
+        let options = json!({ "dryRun": ["All"] });
+        self.write(DELETE, "/redlocks-check", options).await?;
+        Ok(())
+    }
+
+    pub(crate) fn error(&self, (kind, cause): Problem) -> NodeError {
+        NodeError::new(self.target.label(), kind).with_source(cause)
+    }
+
+    async fn write(&self, verb: Verb, path: &str, body: Value) -> Result<bool> {
+        Ok(self.send(verb, path, Some(body)).await?.value.is_some())
+    }
+
+    /// Returns the body of the response, unless the Lease is absent, exists already, or has changed.
+    async fn send(
+        &self,
+        verb: Verb,
+        path: &str,
+        body: Option<Value>,
+    ) -> Result<Dated<Option<Bytes>>> {
+        let request = self.request(verb.method, path, body)?;
+        let (code, headers, body) = self.exchange(request).await?;
+        let value = if code.is_success() {
+            Some(body)
+        } else {
+            let status: Status = serde_json::from_slice(&body).unwrap_or_default();
+            if !status.is_about_version(code) {
+                return Err(self.error(status.problem(code, verb.name)));
+            }
+            None
+        };
+        let no_date = || self.error((FailureKind::Protocol, NO_DATE.to_owned()));
+        let now = date(&headers).ok_or_else(no_date)?;
+        Ok(Dated { now, value })
+    }
+
+    fn request(&self, method: Method, path: &str, body: Option<Value>) -> Result<Request<String>> {
+        let mut request = Request::builder()
+            .method(method)
+            .uri(self.target.leases() + path)
+            .header(header::USER_AGENT, "redlocks")
+            .header(header::ACCEPT, JSON)
+            .header(header::CONTENT_TYPE, JSON);
+        if let Some(account) = &self.target.account {
+            request = request.header(header::AUTHORIZATION, self.authorization(account)?);
+        }
+        let body = body.as_ref().map(Value::to_string).unwrap_or_default();
+        let invalid = |cause| self.error((FailureKind::Misconfigured, root_cause(&cause)));
+        request.body(body).map_err(invalid)
+    }
+
+    /// Reads the token of the account. The kubelet replaces that file before the token expires.
+    fn authorization(&self, account: &Path) -> Result<HeaderValue> {
+        let file = account.join("token");
+        let token = fs::read_to_string(&file);
+        let token = token.map_err(|cause| unusable_file(&self.target, &file, cause))?;
+        let value = HeaderValue::try_from(format!("Bearer {}", token.trim()));
+        let mut value = value.map_err(|cause| unusable_file(&self.target, &file, cause))?;
+        value.set_sensitive(true);
+        Ok(value)
+    }
+
+    async fn exchange(&self, request: Request<String>) -> Result<(StatusCode, HeaderMap, Bytes)> {
+        let response = match &self.client {
+            HttpClient::Plain(client) => client.request(request).await,
+            HttpClient::Encrypted(client) => client.request(request).await,
+        };
+        let response = response.map_err(|cause| self.error(without_response(&cause)))?;
+        let (head, body) = response.into_parts();
+        let cut_off = |cause| self.error((FailureKind::Closed, root_cause(&cause)));
+        let body = body.collect().await.map_err(cut_off)?;
+        Ok((head.status, head.headers, body.to_bytes()))
+    }
+
+    /// The error of the parser is left out, because it can quote a Lease.
+    fn decode<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T> {
+        let invalid = |_| self.error((FailureKind::Protocol, NO_LEASE.to_owned()));
+        serde_json::from_slice(body).map_err(invalid)
+    }
+}
+
+/// A kind of request.
+struct Verb {
+    /// Its name in a Role.
+    name: &'static str,
+    method: Method,
+}
+
+const fn verb(name: &'static str, method: Method) -> Verb {
+    Verb { name, method }
+}
+
+const GET: Verb = verb("get", Method::GET);
+const LIST: Verb = verb("list", Method::GET);
+const CREATE: Verb = verb("create", Method::POST);
+const UPDATE: Verb = verb("update", Method::PUT);
+const DELETE: Verb = verb("delete", Method::DELETE);
+
+/// The time of the server, in whole seconds. The API shows it nowhere else.
+fn date(headers: &HeaderMap) -> Option<StoreTime> {
+    let date = httpdate::parse_http_date(headers.get(header::DATE)?.to_str().ok()?).ok()?;
+    let micros = date.duration_since(UNIX_EPOCH).ok()?.as_micros();
+    Some(StoreTime::from_micros(micros.try_into().ok()?))
+}
+
+fn unusable_file(target: &Target, file: &Path, cause: impl std::fmt::Display) -> NodeError {
+    let cause = format!("the file {file:?} of the service account is unusable: {cause}");
+    NodeError::new(target.label(), FailureKind::Misconfigured).with_source(cause)
+}
+
+const JSON: &str = "application/json";
+
+/// Limits the time for which one response keeps the library's thread busy.
+const PAGE_LENGTH: &str = "500";
+
+const NO_DATE: &str = "the response has no valid `Date` header, which is the clock of the locks";
+const NO_LEASE: &str = "the response contains no Lease: check that the server is an API server";

@@ -1,0 +1,147 @@
+//! The steps of a store of records, as requests about Leases.
+
+use futures::future::try_join_all;
+use redlock_core::{FailureKind, NodeError, async_trait};
+use redlock_records::{OldRecord, Record, RecordConnection, RecordKey, Snapshot, StoreTime};
+
+use crate::{
+    api::{Api, Dated},
+    lease::{self, KEY, Lease},
+};
+
+pub(crate) struct Connection {
+    api: Api,
+    /// The time of the latest read, which a swap shows as the time of the renewal.
+    read_at: StoreTime,
+}
+
+/// Leases, with the earliest time of the responses that contained them.
+type Leases = Dated<Vec<Lease>>;
+
+impl Connection {
+    pub(crate) fn new(api: Api) -> Self {
+        let read_at = StoreTime::default();
+        Self { api, read_at }
+    }
+
+    /// Reads one Lease. This needs no permission to list, and also finds a Lease of another program.
+    async fn get(&self, key: &RecordKey) -> Result<Leases, NodeError> {
+        let Dated { now, value } = self.api.get(key).await?;
+        if value.as_ref().is_some_and(|lease| lease.key().is_none()) {
+            let cause = format!(
+                "the Lease {key} lacks the label `{KEY}`, so it belongs to another program: \
+                 choose another name for the lock"
+            );
+            return Err(self.api.error((FailureKind::Misconfigured, cause)));
+        }
+        let value = Vec::from_iter(value);
+        Ok(Dated { now, value })
+    }
+
+    /// Reads several of our Leases at once.
+    async fn select(&self, keys: &[RecordKey]) -> Result<Leases, NodeError> {
+        let keys: Vec<_> = keys.iter().map(RecordKey::as_str).collect();
+        let selector = format!("{KEY} in ({})", keys.join(","));
+        self.find(&selector, usize::MAX, |_, _| true).await
+    }
+
+    /// Lists the Leases of a selector page by page, until it has found `limit` that are wanted.
+    async fn find(
+        &self,
+        selector: &str,
+        limit: usize,
+        is_wanted: fn(&Lease, StoreTime) -> bool,
+    ) -> Result<Leases, NodeError> {
+        let mut found = Vec::new();
+        let mut earliest = StoreTime::MAX;
+        let mut page = String::new();
+        loop {
+            let Dated { now, value: list } = self.api.list(selector, &page).await?;
+            earliest = earliest.min(now);
+            found.extend(list.items.into_iter().filter(|lease| is_wanted(lease, now)));
+            page = list.metadata.next_page;
+            if page.is_empty() || found.len() >= limit {
+                break;
+            }
+        }
+        found.truncate(limit);
+        Ok(Dated {
+            now: earliest,
+            value: found,
+        })
+    }
+}
+
+#[async_trait]
+impl RecordConnection for Connection {
+    async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot, NodeError> {
+        let mut answers = Vec::new();
+        if keys.len() <= KEYS_OF_ONE_LOCK {
+            answers = try_join_all(keys.iter().map(|key| self.get(key))).await?;
+        } else {
+            for keys in keys.chunks(KEYS_PER_URL) {
+                answers.push(self.select(keys).await?);
+            }
+        }
+        let times = answers.iter().map(|answer| answer.now);
+        self.read_at = times.min().unwrap_or_default();
+        let leases = answers.into_iter().flat_map(|answer| answer.value);
+        let records = leases.filter_map(Lease::into_record);
+        Ok(Snapshot::with_versions(self.read_at, records))
+    }
+
+    async fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> Result<bool, NodeError> {
+        let lease = lease::replacement(old, new, self.read_at);
+        if old.is_some() {
+            return self.api.update(&new.key, lease).await;
+        }
+        let is_created = self.api.create(lease).await?;
+        if !is_created {
+            // A selector does not find the Lease of another program, so the node would try forever.
+            self.get(&new.key).await?;
+        }
+        Ok(is_created)
+    }
+
+    /// The API has no way to start a list after a name, so this reads all our Leases.
+    async fn keys(
+        &mut self,
+        after: Option<&RecordKey>,
+        limit: u32,
+    ) -> Result<Vec<RecordKey>, NodeError> {
+        let leases = self.find(KEY, usize::MAX, |_, _| true).await?.value;
+        let mut keys: Vec<_> = leases.iter().filter_map(Lease::key).collect();
+        keys.retain(|key| Some(key) > after);
+        keys.sort();
+        keys.truncate(limit as usize);
+        Ok(keys)
+    }
+
+    async fn sweep(&mut self, limit: u32) -> Result<u64, NodeError> {
+        let limit = DELETIONS_PER_STEP.min(limit as usize);
+        let is_due = |lease: &Lease, now| lease.key().is_some() && lease.is_due(now);
+        let mut deleted = 0;
+        for lease in self.find(KEY, limit, is_due).await?.value {
+            if let Some(key) = lease.key()
+                && self.api.delete(&key, lease.deletion()).await?
+            {
+                deleted += 1;
+            }
+        }
+        Ok(deleted)
+    }
+
+    async fn check_sweep(&mut self) -> Result<(), NodeError> {
+        self.api.list(KEY, "").await?;
+        self.api.check_delete().await
+    }
+}
+
+/// The record of a lock, and that of its queue.
+const KEYS_OF_ONE_LOCK: usize = 2;
+
+/// The URL of such a request has under 5 kB. Many proxies accept no more than 8 kB.
+const KEYS_PER_URL: usize = 64;
+
+/// Each deletion is a request, and a step must end within the node's time limit.
+const DELETIONS_PER_STEP: usize = 32;

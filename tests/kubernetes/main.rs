@@ -1,0 +1,11 @@
+//! Tests that concern only Kubernetes. Those that run on each store are in `tests/stores`.
+//!
+//! | module | subject |
+//! |---|---|
+//! | `on_kubernetes` | a real API server, with TLS and a service account: `scripts/kubernetes` runs these |
+//! | `responses` | responses that a real server does not send on demand |
+
+#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+
+mod on_kubernetes;
+mod responses;

@@ -1,0 +1,248 @@
+//! A real API server, with TLS and the files of a service account.
+//!
+//! A server takes seconds to start, so each test checks several things.
+
+use std::fs;
+
+use futures::TryStreamExt;
+use redlocks::{
+    Error, Redlock,
+    kubernetes::KubernetesStore,
+    records::{RecordNode, RecordStore},
+};
+use redlocks_tests::{
+    kubernetes::{Admin, Kubernetes, NAMESPACE, book_manifests},
+    patient::{HOUR, builder, wait_until},
+    secrets::Transcript,
+    server::{Direction, Flow, Options},
+    store::record_key,
+};
+use serde_json::{Value, json};
+
+fn store(server: &Kubernetes, namespace: &str) -> KubernetesStore {
+    KubernetesStore::new(&server.address(), namespace, server.account()).unwrap()
+}
+
+fn client(server: &Kubernetes, namespace: &str) -> Redlock {
+    let node = RecordNode::new(store(server, namespace));
+    builder().node(node).build().unwrap()
+}
+
+fn lease(server: &Kubernetes, lock: &str) -> Value {
+    let path = format!("{}/{}", Admin::leases(NAMESPACE), record_key(lock));
+    server.admin().send("GET", &path, "").unwrap()
+}
+
+/// Checks that locking these names fails with this phrase, and without a token of either kind.
+async fn assert_fails(server: &Kubernetes, namespace: &str, names: &[&str], phrase: &str) {
+    let redlock = client(server, namespace);
+    let error = redlock
+        .lock_all(names.iter().copied())
+        .try_acquire()
+        .await
+        .unwrap_err();
+    let transcript = Transcript::default();
+    transcript.debug(&redlock);
+    transcript.error(&error);
+    transcript.debug(&error.report());
+    transcript.check(&[phrase]);
+    let token = fs::read_to_string(server.account().join("token")).unwrap_or_default();
+    assert!(token.is_empty() || !format!("{error:?} {:?}", error.report()).contains(&token));
+}
+
+#[tokio::test]
+#[ignore = "needs an API server"]
+async fn a_lease_shows_its_lock_and_its_holder() {
+    let server = Kubernetes::start().unwrap();
+    let redlock = client(&server, NAMESPACE);
+    let guard = redlock.lock("scheduler").owner("pod-1").await.unwrap();
+    let held = lease(&server, "scheduler");
+    assert_eq!(held["spec"]["holderIdentity"], "pod-1");
+    assert_eq!(held["spec"]["leaseDurationSeconds"], HOUR.as_secs() + 2);
+    redlock
+        .lock("fenced")
+        .fenced()
+        .await
+        .unwrap()
+        .release()
+        .await;
+    assert_eq!(lease(&server, "fenced")["spec"], json!({}));
+    assert!(guard.release().await.is_released());
+
+    // The server accepts the book's Deployment, also with the lines for the command.
+    let [.., deployment, command] = book_manifests()[..] else {
+        panic!("the book lacks a manifest");
+    };
+    let path = format!("/apis/apps/v1/namespaces/{NAMESPACE}/deployments");
+    for manifest in [deployment.to_owned(), [deployment, command].concat()] {
+        let path = format!("{path}?dryRun=All&fieldValidation=Strict");
+        server.admin().send("POST", &path, &manifest).unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs an API server"]
+async fn the_files_of_the_account_are_checked_and_read_again() {
+    let server = Kubernetes::start().unwrap();
+    let [token, authority] = ["token", "ca.crt"].map(|name| server.account().join(name));
+    let mut guard = client(&server, NAMESPACE).lock("r").await.unwrap();
+
+    fs::write(&token, "wrong-secret").unwrap();
+    assert_fails(&server, NAMESPACE, &["a"], "does not accept the login").await;
+    guard.extend(2 * HOUR).await.unwrap_err();
+    fs::write(&token, "two\nsecret lines").unwrap();
+    assert_fails(&server, NAMESPACE, &["a"], "token\" of the service account").await;
+    fs::write(&token, server.admin().new_token().unwrap() + "\n").unwrap();
+    let is_extended = async || guard.extend(2 * HOUR).await.is_ok();
+    wait_until("the new token is used", is_extended).await;
+
+    let other = Options::new().tls().start().unwrap();
+    fs::copy(other.certificate().unwrap(), &authority).unwrap();
+    assert_fails(
+        &server,
+        NAMESPACE,
+        &["a"],
+        "cannot be used: invalid peer certificate",
+    )
+    .await;
+    fs::write(&authority, "").unwrap();
+    assert_fails(&server, NAMESPACE, &["a"], "contains no certificate").await;
+}
+
+#[tokio::test]
+#[ignore = "needs an API server"]
+async fn a_missing_permission_is_named_and_a_leader_needs_only_three() {
+    let server = Kubernetes::start().unwrap();
+    let account = "system:serviceaccount:shop:scheduler";
+    let missing =
+        |verb| format!("{account} may not `{verb}` Leases in this namespace: bind the Role");
+    for (verbs, verb) in [(&["list"], "get"), (&["get"], "create")] {
+        server.admin().allow_only(verbs).unwrap();
+        assert_fails(&server, NAMESPACE, &["a"], &missing(verb)).await;
+    }
+    server.admin().allow_only(&["get", "create"]).unwrap();
+    let mut guard = client(&server, NAMESPACE).lock("r").await.unwrap();
+    let error = guard.extend(2 * HOUR).await.unwrap_err();
+    assert!(error.to_string().contains(&missing("update")), "{error}");
+
+    let node = RecordNode::new(store(&server, NAMESPACE));
+    let mut verbs = vec!["get", "create", "update"];
+    for verb in ["list", "delete"] {
+        server.admin().allow_only(&verbs).unwrap();
+        let leadership = client(&server, NAMESPACE).leader("l").spawn();
+        leadership.elected().await.unwrap();
+        leadership.resign().await;
+        let error = node.check_sweep().await.unwrap_err();
+        assert!(error.to_string().contains(&missing(verb)), "{error}");
+        verbs.push(verb);
+    }
+    server.admin().allow_only(&verbs).unwrap();
+    node.check_sweep().await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs an API server"]
+async fn problems_of_the_namespace_are_named() {
+    let server = Kubernetes::start().unwrap();
+    let admin = server.admin();
+    let send =
+        |method, path: &str, body: Value| admin.send(method, path, &body.to_string()).unwrap();
+
+    // There is no controller, so the test counts for the quota.
+    admin.add_namespace("full").unwrap();
+    let quotas = "/api/v1/namespaces/full/resourcequotas";
+    let none = json!({ "count/leases.coordination.k8s.io": "0" });
+    let quota = json!({ "metadata": { "name": "q" }, "spec": { "hard": none } });
+    let mut quota = send("POST", quotas, quota);
+    quota["status"] = json!({ "hard": none, "used": none });
+    send("PUT", &format!("{quotas}/q/status"), quota);
+    admin.add_namespace("ending").unwrap();
+    send("DELETE", "/api/v1/namespaces/ending", json!({}));
+    // Without a binding for the whole cluster, a missing namespace looks like a missing Role.
+    let binding = json!({
+        "metadata": { "name": "everywhere" },
+        "roleRef": { "kind": "ClusterRole", "name": "cluster-admin" },
+        "subjects": [{ "kind": "ServiceAccount", "name": "scheduler", "namespace": NAMESPACE }],
+    });
+    send(
+        "POST",
+        "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings",
+        binding,
+    );
+
+    for (namespace, phrase) in [
+        ("full", "no quota for another Lease"),
+        ("ending", "the namespace is being deleted"),
+        ("missing", "the namespace does not exist"),
+    ] {
+        // The server learns of each change a moment after it has stored it.
+        let is_reported = async || {
+            let lock = client(&server, namespace).lock("a").try_acquire().await;
+            lock.is_err_and(|error| error.to_string().contains(phrase))
+        };
+        wait_until(phrase, is_reported).await;
+        assert_fails(&server, namespace, &["b"], phrase).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs an API server"]
+async fn a_lease_of_another_program_is_named_and_never_changed() {
+    let server = Kubernetes::start().unwrap();
+    let key = record_key("r");
+    let annotations = json!({ "redlocks/keep-until": "0" });
+    let metadata = json!({ "name": key, "annotations": annotations });
+    let foreign = server.admin().create_lease(NAMESPACE, &metadata).unwrap();
+    let phrase = format!("the Lease {key} lacks the label");
+    assert_fails(&server, NAMESPACE, &["r"], &phrase).await;
+    assert_fails(&server, NAMESPACE, &["a", "r"], &phrase).await;
+    client(&server, NAMESPACE).reset("r").await.unwrap_err();
+    let mut connection = store(&server, NAMESPACE).connect().await.unwrap();
+    connection.sweep(100).await.unwrap();
+    assert_eq!(lease(&server, "r"), foreign);
+}
+
+#[tokio::test]
+#[ignore = "needs an API server"]
+async fn old_leases_are_swept_in_steps_from_all_pages() {
+    let server = Kubernetes::start().unwrap();
+    let add = |name: String, keep_until: i64| {
+        let metadata = json!({
+            "name": name,
+            "labels": { "redlocks/key": name },
+            "annotations": { "redlocks/keep-until": keep_until.to_string() },
+        });
+        server.admin().create_lease(NAMESPACE, &metadata).unwrap();
+    };
+    // The first page has nothing to delete.
+    (0..520).for_each(|number| add(format!("kept-{number}"), i64::MAX));
+    (0..70).for_each(|number| add(format!("old-{number}"), 0));
+    let redlock = client(&server, NAMESPACE);
+    let _guard = redlock.lock("r").await.unwrap();
+    // The lock and the identity of the store stay too.
+    let count = || server.admin().list(NAMESPACE).unwrap().len();
+    wait_until("the old Leases are deleted", async || count() <= 522).await;
+    let listed: Vec<_> = redlock.list("").unwrap().try_collect().await.unwrap();
+    assert_eq!((listed.len(), count()), (1, 522));
+}
+
+/// With only its `resourceVersion`, the late update would create the Lease again.
+#[tokio::test]
+#[ignore = "needs an API server"]
+async fn an_update_does_not_restore_a_lease_that_was_deleted_after_the_read() {
+    let server = Kubernetes::start().unwrap();
+    let proxy = server.proxy().unwrap();
+    let node = RecordNode::new(KubernetesStore::open(proxy.url()).unwrap());
+    let redlock = builder().node(node).build().unwrap();
+    let mut guard = redlock.lock("r").await.unwrap();
+    proxy.when_request_has("PUT /", Direction::Requests, Flow::Hold);
+    let delete = async {
+        wait_until("the update is held", async || !proxy.is_armed()).await;
+        let path = format!("{}/{}", Admin::leases(NAMESPACE), record_key("r"));
+        server.admin().send("DELETE", &path, "").unwrap();
+        proxy.set(Direction::Requests, Flow::Pass);
+    };
+    let (extended, ()) = tokio::join!(guard.extend(2 * HOUR), delete);
+    assert!(matches!(extended, Err(Error::Lost { .. })), "{extended:?}");
+    assert!(!redlock.is_locked("r").await.unwrap());
+}

@@ -1,0 +1,139 @@
+//! A server that sends prepared responses.
+
+use std::sync::{Arc, Mutex};
+
+use redlock_testkit::NodeExt;
+use redlocks::{
+    kubernetes::KubernetesStore,
+    node::{Delivery, FailureKind, LockNode, NodeError, Resource, Token, Ttl},
+    records::RecordNode,
+};
+use redlocks_tests::{patient::HOUR, secrets::Transcript};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::{TcpListener, TcpStream},
+};
+
+/// Returns the response to a request with this method. An empty one closes the connection.
+type Respond = Arc<dyn Fn(&str) -> String + Send + Sync>;
+
+/// Starts a server, and returns a node for it and the heads of the requests that it has received.
+async fn serve(
+    respond: impl Fn(&str) -> String + Send + Sync + 'static,
+) -> (RecordNode, Arc<Mutex<Vec<String>>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let respond: Respond = Arc::new(respond);
+    let requests = Arc::<Mutex<_>>::default();
+    let received = Arc::clone(&requests);
+    tokio::spawn(async move {
+        loop {
+            let (socket, _) = listener.accept().await.unwrap();
+            tokio::spawn(answer(socket, Arc::clone(&respond), Arc::clone(&received)));
+        }
+    });
+    let store = KubernetesStore::open(format!("kubernetes://shop?server=http://{address}"));
+    (RecordNode::new(store.unwrap()), requests)
+}
+
+async fn answer(socket: TcpStream, respond: Respond, requests: Arc<Mutex<Vec<String>>>) {
+    let mut socket = BufReader::new(socket);
+    loop {
+        let mut head = String::new();
+        while socket
+            .read_line(&mut head)
+            .await
+            .is_ok_and(|length| length > 2)
+        {}
+        let Some((method, _)) = head.split_once(' ') else {
+            return;
+        };
+        let length = head
+            .lines()
+            .find_map(|line| line.strip_prefix("content-length: "));
+        let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
+        socket.read_exact(&mut body).await.unwrap();
+        let response = respond(method);
+        requests.lock().unwrap().push(head);
+        if response.is_empty() || socket.write_all(response.as_bytes()).await.is_err() {
+            return;
+        }
+    }
+}
+
+fn response(status: &str, body: &str) -> String {
+    let length = body.len();
+    format!("HTTP/1.1 {status}\r\n{DATE}Content-Length: {length}\r\n\r\n{body}")
+}
+
+const DATE: &str = "Date: Thu, 01 Jan 2026 00:00:00 GMT\r\n";
+
+fn absent() -> String {
+    response("404 Not Found", r#"{"details": {"kind": "leases"}}"#)
+}
+
+async fn acquire(node: &RecordNode) -> NodeError {
+    let token = Token::from_bytes("secret").unwrap();
+    let ttl = Ttl::new(HOUR).unwrap();
+    let vote = node.acquire(Resource::new("r").unwrap(), &token, ttl).await;
+    vote.unwrap_err()
+}
+
+#[tokio::test]
+async fn each_failure_has_a_clear_error_without_the_message_of_the_server() {
+    use FailureKind::{Misconfigured, Protocol, Rejected};
+
+    let quoting = r#"{"message": "denied: held,secret,5", "metadata": "secret"}"#;
+    for (status, kind, phrase) in [
+        ("429 Too Many Requests", Rejected, "is overloaded (429"),
+        ("500 Internal Server Error", Rejected, "has failed"),
+        ("503 Service Unavailable", Rejected, "has failed"),
+        ("422 Unprocessable Entity", Rejected, "admission policies"),
+        ("403 Forbidden", Rejected, "admission policies"),
+        ("404 Not Found", Misconfigured, "the server has no Leases"),
+        ("409 Conflict", Rejected, "(409 Conflict)"),
+        ("200 OK", Protocol, "contains no Lease"),
+    ] {
+        let (node, _) = serve(move |_| response(status, quoting)).await;
+        let error = acquire(&node).await;
+        assert_eq!(error.kind(), kind, "{error}");
+        let transcript = Transcript::default();
+        transcript.error(&error);
+        transcript.check(&[phrase]);
+    }
+}
+
+#[tokio::test]
+async fn a_response_without_a_date_is_an_error() {
+    for date in ["", "Date: yesterday\r\n"] {
+        let (node, _) = serve(move |_| absent().replace(DATE, date)).await;
+        let error = acquire(&node).await;
+        assert!(error.to_string().contains("`Date` header"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_write_with_an_uncertain_outcome_is_not_repeated() {
+    for failure in [String::new(), response("504 Gateway Timeout", "")] {
+        let respond = move |method: &str| match method {
+            "GET" => absent(),
+            _ => failure.clone(),
+        };
+        let (node, requests) = serve(respond).await;
+        assert_eq!(acquire(&node).await.delivery(), Delivery::Unknown);
+        let requests = requests.lock().unwrap();
+        let writes = requests.iter().filter(|head| !head.starts_with("GET"));
+        assert_eq!(writes.count(), 1);
+    }
+}
+
+#[tokio::test]
+async fn many_long_names_fit_into_short_urls() {
+    let empty = r#"{"metadata": {}, "items": []}"#;
+    let (node, requests) = serve(move |_| response("200 OK", empty)).await;
+    let name = |number| Resource::new(format!("{}{number}", "long".repeat(20))).unwrap();
+    let names = redlocks::node::ResourceSet::new((0..256).map(name)).unwrap();
+    assert_eq!(node.inspect_all(&names).await.unwrap().len(), 256);
+    let longest = requests.lock().unwrap().iter().map(String::len).max();
+    assert!(longest.unwrap() < 5_000, "{longest:?}");
+}

@@ -1,0 +1,62 @@
+use serde_json::json;
+
+use super::{StoreServer, record_key};
+use crate::{
+    kubernetes::{Admin, Kubernetes, NAMESPACE},
+    server::ServerError,
+};
+
+impl StoreServer for Kubernetes {
+    fn start_for_application() -> Result<Self, ServerError> {
+        Self::start()
+    }
+
+    fn application_url(&self) -> String {
+        self.url_of(NAMESPACE)
+    }
+
+    fn port(&self) -> u16 {
+        Self::port(self)
+    }
+
+    fn connections(&self) -> Result<usize, ServerError> {
+        Self::connections(self)
+    }
+
+    fn stop(&mut self) {
+        Self::stop(self);
+    }
+
+    fn cont(&mut self) {
+        Self::cont(self);
+    }
+
+    fn kill(&mut self) {
+        Self::kill(self);
+    }
+
+    fn restart(&mut self) -> Result<(), ServerError> {
+        Self::restart(self)
+    }
+
+    fn add_store(&self, name: &str) -> Result<String, ServerError> {
+        self.admin().add_namespace(name)?;
+        Ok(self.url_of(name))
+    }
+
+    /// A record in an unknown format. `tests/kubernetes` has a Lease without our label.
+    fn put_foreign(&self, store: &str, lock: &str) -> Result<(), ServerError> {
+        let key = record_key(lock);
+        let metadata = json!({
+            "name": key,
+            "labels": { "redlocks/key": key },
+            "annotations": { "redlocks/record": "foreign" },
+        });
+        self.admin().create_lease(store, &metadata).map(drop)
+    }
+
+    fn read_foreign(&self, store: &str, lock: &str) -> Result<String, ServerError> {
+        let path = format!("{}/{}", Admin::leases(store), record_key(lock));
+        Ok(self.admin().send("GET", &path, "")?.to_string())
+    }
+}
