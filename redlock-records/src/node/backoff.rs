@@ -21,10 +21,19 @@ pub(super) struct Backoff {
 pub(super) struct Schedule {
     /// The number of failures without a success that starts the first pause.
     pub(super) failures: usize,
-    pub(super) first: Duration,
-    /// Each pause is this many times as long as the previous one.
-    pub(super) factor: u32,
-    pub(super) longest: Duration,
+    /// The pauses, in seconds. The last one is repeated.
+    pub(super) pauses: &'static [u64],
+}
+
+impl Schedule {
+    fn pause(self, number: usize) -> Duration {
+        let seconds = self.pauses.get(number).or(self.pauses.last());
+        Duration::from_secs(seconds.copied().unwrap_or_default())
+    }
+
+    fn longest_pause(self) -> Duration {
+        self.pause(usize::MAX)
+    }
 }
 
 #[derive(Default)]
@@ -37,7 +46,8 @@ struct State {
 struct Pause {
     /// What the steps get that may not start.
     error: NodeError,
-    length: Duration,
+    /// Its place in the schedule.
+    number: usize,
     /// `None` if the next step may start at once.
     end: Option<Instant>,
 }
@@ -50,15 +60,22 @@ impl Backoff {
 
     /// Lets a step start, or returns the error that has caused the current pause.
     pub(super) fn admit(&self) -> Result<()> {
-        let Some(pause) = &mut locked(&self.state).pause else {
+        let mut state = locked(&self.state);
+        let Some(pause) = &mut state.pause else {
             return Ok(());
         };
         let now = Instant::now();
-        if pause.end.is_some_and(|end| now < end) {
-            return Err(pause.error.clone());
+        match pause.end {
+            Some(end) if now < end => return Err(pause.error.clone()),
+            // The failures are too old to say anything about the server.
+            Some(end) if now > end + self.schedule.longest_pause() => {
+                *state = State::default();
+                return Ok(());
+            }
+            Some(_) => pause.number += 1,
+            None => {}
         }
-        pause.length = (pause.length * self.schedule.factor).min(self.schedule.longest);
-        pause.end = Some(now + pause.length);
+        pause.end = Some(now + self.schedule.pause(pause.number));
         Ok(())
     }
 
@@ -81,9 +98,11 @@ impl Backoff {
         let mut state = locked(&self.state);
         state.failures += 1;
         if state.failures >= self.schedule.failures {
-            let length = self.schedule.first;
-            let end = Some(started + length);
-            state.pause.get_or_insert(Pause { error, length, end });
+            state.pause.get_or_insert(Pause {
+                error,
+                number: 0,
+                end: Some(started + self.schedule.pause(0)),
+            });
         }
     }
 

@@ -113,17 +113,13 @@ impl Logins {
 /// found.
 const UNANSWERED: Schedule = Schedule {
     failures: MAX_CONNECTIONS,
-    first: STEP_TIMEOUT,
-    factor: 1,
-    longest: STEP_TIMEOUT,
+    pauses: &[STEP_TIMEOUT.as_secs()],
 };
 
 /// Only an administrator can end such errors, and each of them brings the host closer to its limit.
 const HELD_AGAINST_HOST: Schedule = Schedule {
     failures: 1,
-    first: Duration::from_secs(1),
-    factor: 4,
-    longest: Duration::from_secs(300),
+    pauses: &[1, 4, 16, 64, 256, 300],
 };
 
 /// Limits the sockets that wait for a server that never answers.

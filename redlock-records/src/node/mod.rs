@@ -24,12 +24,7 @@ use redlock_core::{
 };
 use tokio::{runtime::Handle, sync::oneshot};
 
-use self::{
-    extensions::{Extensions, Place},
-    logins::Risks,
-    pool::Pool,
-    turns::Turns,
-};
+use self::{extensions::Extensions, logins::Risks, pool::Pool, turns::Turns};
 use crate::{
     rules::{Clock, State},
     session::{Result, Session},
@@ -134,15 +129,18 @@ impl RecordNode {
         answer.await.map_err(|_| panicked(self.label()))?
     }
 
-    /// Like [`run`](Self::run), but shares the answer of an equal extension that has not begun.
-    async fn extend(&self, request: &Request) -> Result<Reply> {
+    /// Like [`run`](Self::run), for a request. An extension may [share](Extensions) the answer of an
+    /// equal one.
+    async fn execute(&self, request: &Request) -> Result<Reply> {
         let thread = self.thread()?;
+        let names = request.resources.as_slice();
         let (caller, answer) = oneshot::channel();
-        if self.0.extensions.join(request, caller) == Place::First {
+        if !matches!(request.operation, Operation::Extend { .. }) {
+            thread.spawn(self.line_up(names, || vec![caller], self.work_of(request)));
+            self.0.extensions.close(&request.token);
+        } else if let Some(extension) = self.0.extensions.join(request, caller) {
             let node = self.clone();
-            let own = request.clone();
-            let callers = move || node.0.extensions.begin(&own);
-            let names = request.resources.as_slice();
+            let callers = move || node.0.extensions.begin(&extension);
             thread.spawn(self.line_up(names, callers, self.work_of(request)));
         }
         answer.await.map_err(|_| panicked(self.label()))?
@@ -283,11 +281,7 @@ impl LockNode for RecordNode {
     }
 
     async fn call(&self, request: &Request) -> Result<Reply> {
-        let names = request.resources.as_slice();
-        let reply = match request.operation {
-            Operation::Extend { .. } => self.extend(request).await?,
-            _ => self.run(names, self.work_of(request)).await?,
-        };
+        let reply = self.execute(request).await?;
         self.sweep_if_due();
         Ok(reply)
     }

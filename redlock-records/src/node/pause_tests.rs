@@ -1,9 +1,6 @@
 //! The pauses that protect a server, in virtual time.
 
-use std::{
-    future::pending,
-    sync::atomic::{AtomicUsize, Ordering::SeqCst},
-};
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use futures::future::join_all;
 use scopeguard::ScopeGuard;
@@ -68,7 +65,8 @@ impl Server {
     async fn commit(&self) {
         if *self.health.borrow() == Health::DiskFull {
             self.hanging_writes.fetch_add(1, SeqCst);
-            pending().await
+            let mut health = self.health.subscribe();
+            let _ = health.wait_for(|health| *health != Health::DiskFull).await;
         }
     }
 }
@@ -246,8 +244,8 @@ async fn few_writes_start_while_commits_hang() {
     let process = Process::on(Health::DiskFull);
     process.work_for(60 * SECOND).await;
     let after_a_minute = process.server.hanging_writes.load(SeqCst);
-    // Up to seven start before the fourth timeout, and then one after 5 s, 15 s and 35 s.
-    assert!(after_a_minute <= 7 + 3, "{after_a_minute}");
+    // Up to seven start before the fourth timeout, and then one after 5 s, 10 s, 20 s and 40 s.
+    assert!(after_a_minute <= 7 + 4, "{after_a_minute}");
     process.work_for(600 * SECOND).await;
     let later = process.server.hanging_writes.load(SeqCst) - after_a_minute;
     assert_eq!(later, 10, "one each minute");
@@ -286,6 +284,30 @@ async fn a_stall_in_the_middle_of_all_swaps_does_not_delay_the_recovery() {
         };
         tokio::join!(join_all((0..4).map(|_| process.lock())), stall);
         assert!(process.recovery().await < SECOND / 2);
+    }
+}
+
+/// A semi-synchronous replica that hangs stops all commits for ten seconds.
+#[tokio::test(start_paused = true)]
+async fn commits_that_hang_for_twelve_seconds_do_not_delay_the_recovery() {
+    let process = Process::on(Health::DiskFull);
+    let repair = async {
+        sleep(12 * SECOND).await;
+        process.server.set(Health::Working);
+        process.recovery().await
+    };
+    let ((), recovery) = tokio::join!(process.work_for(20 * SECOND), repair);
+    assert!(recovery < SECOND / 2, "{recovery:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_that_has_ended_long_ago_rejects_no_request() {
+    let process = Process::on(Health::DiskFull);
+    process.work_for(30 * SECOND).await;
+    process.server.set(Health::Working);
+    sleep(120 * SECOND).await;
+    for result in join_all((0..8).map(|_| process.lock())).await {
+        result.unwrap();
     }
 }
 

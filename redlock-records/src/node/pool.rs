@@ -234,12 +234,11 @@ impl Drop for Pooled<'_> {
 }
 
 /// One silent break of the network can cost a write on each connection, so fewer failures prove
-/// nothing.
+/// nothing. During the first 15 seconds, one write is always on its way, so a stall of that length
+/// costs no further time.
 const HANGING_WRITES: Schedule = Schedule {
     failures: MAX_CONNECTIONS,
-    first: STEP_TIMEOUT,
-    factor: 2,
-    longest: Duration::from_secs(60),
+    pauses: &[5, 5, 10, 20, 40, 60],
 };
 
 /// When a read gives up on an old connection. With the default TTL, this leaves time to renew a

@@ -197,6 +197,26 @@ async fn an_extension_shares_no_answer_whose_read_began_before_its_call() {
     assert_eq!(remaining, Some(TTL));
 }
 
+/// Otherwise, a caller could rely on a lock that the release is about to free.
+#[tokio::test]
+async fn an_extension_shares_no_answer_across_a_release_of_its_token() {
+    let (node, store) = used_node().await;
+    let attempt = request("a", "mine", acquire(None));
+    let resume = pause_in_swap(&store, &mut node.call(&attempt)).await;
+    let renewal = request("a", "mine", extend());
+    let release = request("a", "mine", RELEASE);
+    let mut calls = try_join_all([&renewal, &release, &renewal].map(|request| node.call(request)));
+    assert!(poll!(&mut calls).is_pending());
+    resume.send(()).unwrap();
+    let votes: Vec<_> = calls
+        .await
+        .unwrap()
+        .iter()
+        .map(|reply| reply.vote)
+        .collect();
+    assert_eq!(votes, [Vote::granted(), Vote::granted(), Vote::not_held()]);
+}
+
 #[tokio::test]
 async fn a_read_is_repeated_on_a_new_connection_and_a_swap_is_not() {
     let (node, store) = used_node().await;
