@@ -29,7 +29,7 @@ const WITH_BACKUP_CONNECTIONS: [Kind; 2] = [Kind::Redis, Kind::Postgres];
 fn four_hundred_clients_of_a_node_keep_their_locks_with_one_thread_and_one_more_connection() {
     const TTL: Duration = Duration::from_secs(20);
     let warnings = warnings_of(async {
-        let stores = WITH_BACKUP_CONNECTIONS.map(Kind::start);
+        let stores = WITH_BACKUP_CONNECTIONS.map(Kind::start_for_faults);
         let connections = || stores.each_ref().map(Store::connections);
         let builders = [
             Redlock::builder().node(RedisNode::open(stores[0].url()).unwrap()),

@@ -4,7 +4,7 @@ use std::{fs, path::Path, sync::Arc, time::UNIX_EPOCH};
 
 use http_body_util::BodyExt;
 use hyper::{
-    HeaderMap, Method, Request, StatusCode,
+    HeaderMap, Method, Request, Response, StatusCode,
     body::Bytes,
     header::{self, HeaderValue},
 };
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use url::form_urlencoded;
 
 use crate::{
-    errors::{Problem, Status, root_cause, without_response},
+    errors::{Problem, Status, refused_while_not_ready, root_cause, without_response},
     lease::{Lease, LeaseList},
     target::Target,
     tls,
@@ -126,33 +126,49 @@ impl Api {
         path: &str,
         body: Option<Value>,
     ) -> Result<Dated<Option<Bytes>>> {
-        let request = self.request(verb.method, path, body)?;
-        let (code, headers, body) = self.exchange(request).await?;
-        let value = if code.is_success() {
+        let url = self.target.leases() + path;
+        let request = || self.request(verb.method.clone(), &url, body.as_ref());
+        let mut response = self.exchange(request()?).await?;
+        if response.status() == StatusCode::FORBIDDEN {
+            // A starting server refuses every request until it has read the Roles, so only the refusal
+            // of a ready server counts. A refused write had no effect, and may be sent again.
+            self.check_ready(verb.name).await?;
+            response = self.exchange(request()?).await?;
+        }
+        let (head, body) = response.into_parts();
+        let value = if head.status.is_success() {
             Some(body)
         } else {
             let status: Status = serde_json::from_slice(&body).unwrap_or_default();
-            if !status.is_about_version(code) {
-                return Err(self.error(status.problem(code, verb.name)));
+            if !status.is_about_version(head.status) {
+                return Err(self.error(status.problem(head.status, verb.name)));
             }
             None
         };
         let no_date = || self.error((FailureKind::Protocol, NO_DATE.to_owned()));
-        let now = date(&headers).ok_or_else(no_date)?;
+        let now = date(&head.headers).ok_or_else(no_date)?;
         Ok(Dated { now, value })
     }
 
-    fn request(&self, method: Method, path: &str, body: Option<Value>) -> Result<Request<String>> {
+    async fn check_ready(&self, refused_verb: &str) -> Result<()> {
+        let request = self.request(Method::GET, &self.target.readiness(), None)?;
+        if self.exchange(request).await?.status().is_success() {
+            return Ok(());
+        }
+        Err(self.error(refused_while_not_ready(refused_verb)))
+    }
+
+    fn request(&self, method: Method, url: &str, body: Option<&Value>) -> Result<Request<String>> {
         let mut request = Request::builder()
             .method(method)
-            .uri(self.target.leases() + path)
+            .uri(url)
             .header(header::USER_AGENT, "redlocks")
             .header(header::ACCEPT, JSON)
             .header(header::CONTENT_TYPE, JSON);
         if let Some(account) = &self.target.account {
             request = request.header(header::AUTHORIZATION, self.authorization(account)?);
         }
-        let body = body.as_ref().map(Value::to_string).unwrap_or_default();
+        let body = body.map(Value::to_string).unwrap_or_default();
         let invalid = |cause| self.error((FailureKind::Misconfigured, root_cause(&cause)));
         request.body(body).map_err(invalid)
     }
@@ -168,7 +184,7 @@ impl Api {
         Ok(value)
     }
 
-    async fn exchange(&self, request: Request<String>) -> Result<(StatusCode, HeaderMap, Bytes)> {
+    async fn exchange(&self, request: Request<String>) -> Result<Response<Bytes>> {
         let response = match &self.client {
             HttpClient::Plain(client) => client.request(request).await,
             HttpClient::Encrypted(client) => client.request(request).await,
@@ -177,7 +193,7 @@ impl Api {
         let (head, body) = response.into_parts();
         let cut_off = |cause| self.error((FailureKind::Closed, root_cause(&cause)));
         let body = body.collect().await.map_err(cut_off)?;
-        Ok((head.status, head.headers, body.to_bytes()))
+        Ok(Response::from_parts(head, body.to_bytes()))
     }
 
     /// The error of the parser is left out, because it can quote a Lease.

@@ -1,5 +1,7 @@
 //! The steps of a store of records, as requests about Leases.
 
+use std::collections::HashSet;
+
 use futures::future::try_join_all;
 use redlock_core::{FailureKind, NodeError, async_trait};
 use redlock_records::{OldRecord, Record, RecordConnection, RecordKey, Snapshot, StoreTime};
@@ -38,10 +40,15 @@ impl Connection {
         Ok(Dated { now, value })
     }
 
-    /// Reads several of our Leases at once.
+    /// Reads several of our Leases at once. The result may contain further ones.
     async fn select(&self, keys: &[RecordKey]) -> Result<Leases, NodeError> {
-        let keys: Vec<_> = keys.iter().map(RecordKey::as_str).collect();
-        let selector = format!("{KEY} in ({})", keys.join(","));
+        // The server reads all Leases for each selector anyway, so several requests would cost more.
+        let selector = if keys.len() <= KEYS_PER_URL {
+            let keys: Vec<_> = keys.iter().map(RecordKey::as_str).collect();
+            format!("{KEY} in ({})", keys.join(","))
+        } else {
+            KEY.to_owned()
+        };
         self.find(&selector, usize::MAX, |_, _| true).await
     }
 
@@ -75,18 +82,17 @@ impl Connection {
 #[async_trait]
 impl RecordConnection for Connection {
     async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot, NodeError> {
-        let mut answers = Vec::new();
-        if keys.len() <= KEYS_OF_ONE_LOCK {
-            answers = try_join_all(keys.iter().map(|key| self.get(key))).await?;
+        let answers = if keys.len() <= KEYS_OF_ONE_LOCK {
+            try_join_all(keys.iter().map(|key| self.get(key))).await?
         } else {
-            for keys in keys.chunks(KEYS_PER_URL) {
-                answers.push(self.select(keys).await?);
-            }
-        }
+            vec![self.select(keys).await?]
+        };
         let times = answers.iter().map(|answer| answer.now);
         self.read_at = times.min().unwrap_or_default();
         let leases = answers.into_iter().flat_map(|answer| answer.value);
         let records = leases.filter_map(Lease::into_record);
+        let wanted: HashSet<_> = keys.iter().collect();
+        let records = records.filter(|(key, ..)| wanted.contains(key));
         Ok(Snapshot::with_versions(self.read_at, records))
     }
 
@@ -140,7 +146,7 @@ impl RecordConnection for Connection {
 /// The record of a lock, and that of its queue.
 const KEYS_OF_ONE_LOCK: usize = 2;
 
-/// The URL of such a request has under 5 kB. Many proxies accept no more than 8 kB.
+/// The URL of a request that names this many has under 5 kB. Many proxies accept no more than 8 kB.
 const KEYS_PER_URL: usize = 64;
 
 /// Each deletion is a request, and a step must end within the node's time limit.

@@ -41,7 +41,8 @@ impl Status {
 
         let says = |text: &str| self.message.contains(text);
         let (kind, reason) = match code {
-            StatusCode::UNAUTHORIZED => (Misconfigured, UNKNOWN_ACCOUNT.to_owned()),
+            // The kubelet can replace the token, and a server without etcd can fail to verify it.
+            StatusCode::UNAUTHORIZED => (Rejected, UNKNOWN_ACCOUNT.to_owned()),
             StatusCode::FORBIDDEN if says(&format!("cannot {verb} resource")) => {
                 (Misconfigured, self.missing_permission(verb))
             }
@@ -74,6 +75,15 @@ impl Status {
              from the page on Kubernetes in the book"
         )
     }
+}
+
+/// Describes a refusal that may end when the server is ready.
+pub(crate) fn refused_while_not_ready(verb: &str) -> Problem {
+    let reason = format!(
+        "the API server is not ready, and has refused to `{verb}` Leases: if this goes on, check \
+         that the account has the Role `redlocks`"
+    );
+    (FailureKind::Rejected, reason)
 }
 
 /// Describes a request that got no response.

@@ -1,23 +1,22 @@
 //! A real API server, with TLS and the files of a service account.
-//!
-//! A server takes seconds to start, so each test checks several things.
 
 use std::fs;
 
 use futures::TryStreamExt;
 use redlocks::{
-    Error, Redlock,
+    Error, Redlock, Renewal,
     kubernetes::KubernetesStore,
-    records::{RecordNode, RecordStore},
+    records::{RecordKey, RecordNode, RecordStore},
 };
 use redlocks_tests::{
-    kubernetes::{Admin, Kubernetes, NAMESPACE, book_manifests},
-    patient::{HOUR, builder, wait_until},
+    kubernetes::{Admin, Kubernetes, book_manifests},
+    patient::{HOUR, LONG, MS, builder, wait_until},
     secrets::Transcript,
     server::{Direction, Flow, Options},
     store::record_key,
 };
 use serde_json::{Value, json};
+use tokio::{task::spawn_blocking, time::sleep};
 
 fn store(server: &Kubernetes, namespace: &str) -> KubernetesStore {
     KubernetesStore::new(&server.address(), namespace, server.account()).unwrap()
@@ -29,7 +28,7 @@ fn client(server: &Kubernetes, namespace: &str) -> Redlock {
 }
 
 fn lease(server: &Kubernetes, lock: &str) -> Value {
-    let path = format!("{}/{}", Admin::leases(NAMESPACE), record_key(lock));
+    let path = format!("{}/{}", Admin::leases(server.namespace()), record_key(lock));
     server.admin().send("GET", &path, "").unwrap()
 }
 
@@ -53,8 +52,8 @@ async fn assert_fails(server: &Kubernetes, namespace: &str, names: &[&str], phra
 #[tokio::test]
 #[ignore = "needs an API server"]
 async fn a_lease_shows_its_lock_and_its_holder() {
-    let server = Kubernetes::start().unwrap();
-    let redlock = client(&server, NAMESPACE);
+    let server = Kubernetes::shared().unwrap();
+    let redlock = client(&server, server.namespace());
     let guard = redlock.lock("scheduler").owner("pod-1").await.unwrap();
     let held = lease(&server, "scheduler");
     assert_eq!(held["spec"]["holderIdentity"], "pod-1");
@@ -73,7 +72,10 @@ async fn a_lease_shows_its_lock_and_its_holder() {
     let [.., deployment, command] = book_manifests()[..] else {
         panic!("the book lacks a manifest");
     };
-    let path = format!("/apis/apps/v1/namespaces/{NAMESPACE}/deployments");
+    let path = format!(
+        "/apis/apps/v1/namespaces/{}/deployments",
+        server.namespace()
+    );
     for manifest in [deployment.to_owned(), [deployment, command].concat()] {
         let path = format!("{path}?dryRun=All&fieldValidation=Strict");
         server.admin().send("POST", &path, &manifest).unwrap();
@@ -83,16 +85,32 @@ async fn a_lease_shows_its_lock_and_its_holder() {
 #[tokio::test]
 #[ignore = "needs an API server"]
 async fn the_files_of_the_account_are_checked_and_read_again() {
-    let server = Kubernetes::start().unwrap();
+    let server = Kubernetes::shared().unwrap();
     let [token, authority] = ["token", "ca.crt"].map(|name| server.account().join(name));
-    let mut guard = client(&server, NAMESPACE).lock("r").await.unwrap();
+    let mut guard = client(&server, server.namespace()).lock("r").await.unwrap();
 
     fs::write(&token, "wrong-secret").unwrap();
-    assert_fails(&server, NAMESPACE, &["a"], "does not accept the login").await;
+    assert_fails(
+        &server,
+        server.namespace(),
+        &["a"],
+        "does not accept the login",
+    )
+    .await;
     guard.extend(2 * HOUR).await.unwrap_err();
     fs::write(&token, "two\nsecret lines").unwrap();
-    assert_fails(&server, NAMESPACE, &["a"], "token\" of the service account").await;
-    fs::write(&token, server.admin().new_token().unwrap() + "\n").unwrap();
+    assert_fails(
+        &server,
+        server.namespace(),
+        &["a"],
+        "token\" of the service account",
+    )
+    .await;
+    fs::write(
+        &token,
+        server.admin().new_token(server.namespace()).unwrap() + "\n",
+    )
+    .unwrap();
     let is_extended = async || guard.extend(2 * HOUR).await.is_ok();
     wait_until("the new token is used", is_extended).await;
 
@@ -100,69 +118,75 @@ async fn the_files_of_the_account_are_checked_and_read_again() {
     fs::copy(other.certificate().unwrap(), &authority).unwrap();
     assert_fails(
         &server,
-        NAMESPACE,
+        server.namespace(),
         &["a"],
         "cannot be used: invalid peer certificate",
     )
     .await;
     fs::write(&authority, "").unwrap();
-    assert_fails(&server, NAMESPACE, &["a"], "contains no certificate").await;
+    assert_fails(
+        &server,
+        server.namespace(),
+        &["a"],
+        "contains no certificate",
+    )
+    .await;
 }
 
 #[tokio::test]
 #[ignore = "needs an API server"]
 async fn a_missing_permission_is_named_and_a_leader_needs_only_three() {
-    let server = Kubernetes::start().unwrap();
-    let account = "system:serviceaccount:shop:scheduler";
+    let server = Kubernetes::shared().unwrap();
+    let account = format!("system:serviceaccount:{}:scheduler", server.namespace());
     let missing =
         |verb| format!("{account} may not `{verb}` Leases in this namespace: bind the Role");
     for (verbs, verb) in [(&["list"], "get"), (&["get"], "create")] {
-        server.admin().allow_only(verbs).unwrap();
-        assert_fails(&server, NAMESPACE, &["a"], &missing(verb)).await;
+        server.allow_only(verbs).unwrap();
+        assert_fails(&server, server.namespace(), &["a"], &missing(verb)).await;
     }
-    server.admin().allow_only(&["get", "create"]).unwrap();
-    let mut guard = client(&server, NAMESPACE).lock("r").await.unwrap();
+    server.allow_only(&["get", "create"]).unwrap();
+    let mut guard = client(&server, server.namespace()).lock("r").await.unwrap();
     let error = guard.extend(2 * HOUR).await.unwrap_err();
     assert!(error.to_string().contains(&missing("update")), "{error}");
 
-    let node = RecordNode::new(store(&server, NAMESPACE));
+    let node = RecordNode::new(store(&server, server.namespace()));
     let mut verbs = vec!["get", "create", "update"];
     for verb in ["list", "delete"] {
-        server.admin().allow_only(&verbs).unwrap();
-        let leadership = client(&server, NAMESPACE).leader("l").spawn();
+        server.allow_only(&verbs).unwrap();
+        let leadership = client(&server, server.namespace()).leader("l").spawn();
         leadership.elected().await.unwrap();
         leadership.resign().await;
         let error = node.check_sweep().await.unwrap_err();
         assert!(error.to_string().contains(&missing(verb)), "{error}");
         verbs.push(verb);
     }
-    server.admin().allow_only(&verbs).unwrap();
+    server.allow_only(&verbs).unwrap();
     node.check_sweep().await.unwrap();
 }
 
 #[tokio::test]
 #[ignore = "needs an API server"]
 async fn problems_of_the_namespace_are_named() {
-    let server = Kubernetes::start().unwrap();
+    let server = Kubernetes::shared().unwrap();
     let admin = server.admin();
     let send =
         |method, path: &str, body: Value| admin.send(method, path, &body.to_string()).unwrap();
 
     // There is no controller, so the test counts for the quota.
-    admin.add_namespace("full").unwrap();
+    admin.add_namespace("full", server.namespace()).unwrap();
     let quotas = "/api/v1/namespaces/full/resourcequotas";
     let none = json!({ "count/leases.coordination.k8s.io": "0" });
     let quota = json!({ "metadata": { "name": "q" }, "spec": { "hard": none } });
     let mut quota = send("POST", quotas, quota);
     quota["status"] = json!({ "hard": none, "used": none });
     send("PUT", &format!("{quotas}/q/status"), quota);
-    admin.add_namespace("ending").unwrap();
+    admin.add_namespace("ending", server.namespace()).unwrap();
     send("DELETE", "/api/v1/namespaces/ending", json!({}));
     // Without a binding for the whole cluster, a missing namespace looks like a missing Role.
     let binding = json!({
         "metadata": { "name": "everywhere" },
         "roleRef": { "kind": "ClusterRole", "name": "cluster-admin" },
-        "subjects": [{ "kind": "ServiceAccount", "name": "scheduler", "namespace": NAMESPACE }],
+        "subjects": [{ "kind": "ServiceAccount", "name": "scheduler", "namespace": server.namespace() }],
     });
     send(
         "POST",
@@ -188,16 +212,23 @@ async fn problems_of_the_namespace_are_named() {
 #[tokio::test]
 #[ignore = "needs an API server"]
 async fn a_lease_of_another_program_is_named_and_never_changed() {
-    let server = Kubernetes::start().unwrap();
+    let server = Kubernetes::shared().unwrap();
     let key = record_key("r");
     let annotations = json!({ "redlocks/keep-until": "0" });
     let metadata = json!({ "name": key, "annotations": annotations });
-    let foreign = server.admin().create_lease(NAMESPACE, &metadata).unwrap();
+    let foreign = server
+        .admin()
+        .create_lease(server.namespace(), &metadata)
+        .unwrap();
     let phrase = format!("the Lease {key} lacks the label");
-    assert_fails(&server, NAMESPACE, &["r"], &phrase).await;
-    assert_fails(&server, NAMESPACE, &["a", "r"], &phrase).await;
-    client(&server, NAMESPACE).reset("r").await.unwrap_err();
-    let mut connection = store(&server, NAMESPACE).connect().await.unwrap();
+    assert_fails(&server, server.namespace(), &["r"], &phrase).await;
+    assert_fails(&server, server.namespace(), &["a", "r"], &phrase).await;
+    let reset = client(&server, server.namespace())
+        .reset("r")
+        .await
+        .unwrap();
+    assert!(!reset.is_complete());
+    let mut connection = store(&server, server.namespace()).connect().await.unwrap();
     connection.sweep(100).await.unwrap();
     assert_eq!(lease(&server, "r"), foreign);
 }
@@ -205,22 +236,25 @@ async fn a_lease_of_another_program_is_named_and_never_changed() {
 #[tokio::test]
 #[ignore = "needs an API server"]
 async fn old_leases_are_swept_in_steps_from_all_pages() {
-    let server = Kubernetes::start().unwrap();
+    let server = Kubernetes::shared().unwrap();
     let add = |name: String, keep_until: i64| {
         let metadata = json!({
             "name": name,
             "labels": { "redlocks/key": name },
             "annotations": { "redlocks/keep-until": keep_until.to_string() },
         });
-        server.admin().create_lease(NAMESPACE, &metadata).unwrap();
+        server
+            .admin()
+            .create_lease(server.namespace(), &metadata)
+            .unwrap();
     };
     // The first page has nothing to delete.
     (0..520).for_each(|number| add(format!("kept-{number}"), i64::MAX));
     (0..70).for_each(|number| add(format!("old-{number}"), 0));
-    let redlock = client(&server, NAMESPACE);
+    let redlock = client(&server, server.namespace());
     let _guard = redlock.lock("r").await.unwrap();
     // The lock and the identity of the store stay too.
-    let count = || server.admin().list(NAMESPACE).unwrap().len();
+    let count = || server.admin().list(server.namespace()).unwrap().len();
     wait_until("the old Leases are deleted", async || count() <= 522).await;
     let listed: Vec<_> = redlock.list("").unwrap().try_collect().await.unwrap();
     assert_eq!((listed.len(), count()), (1, 522));
@@ -230,7 +264,7 @@ async fn old_leases_are_swept_in_steps_from_all_pages() {
 #[tokio::test]
 #[ignore = "needs an API server"]
 async fn an_update_does_not_restore_a_lease_that_was_deleted_after_the_read() {
-    let server = Kubernetes::start().unwrap();
+    let server = Kubernetes::shared().unwrap();
     let proxy = server.proxy().unwrap();
     let node = RecordNode::new(KubernetesStore::open(proxy.url()).unwrap());
     let redlock = builder().node(node).build().unwrap();
@@ -238,11 +272,50 @@ async fn an_update_does_not_restore_a_lease_that_was_deleted_after_the_read() {
     proxy.when_request_has("PUT /", Direction::Requests, Flow::Hold);
     let delete = async {
         wait_until("the update is held", async || !proxy.is_armed()).await;
-        let path = format!("{}/{}", Admin::leases(NAMESPACE), record_key("r"));
+        let path = format!("{}/{}", Admin::leases(server.namespace()), record_key("r"));
         server.admin().send("DELETE", &path, "").unwrap();
         proxy.set(Direction::Requests, Flow::Pass);
     };
     let (extended, ()) = tokio::join!(guard.extend(2 * HOUR), delete);
     assert!(matches!(extended, Err(Error::Lost { .. })), "{extended:?}");
     assert!(!redlock.is_locked("r").await.unwrap());
+}
+
+/// The server answers before it knows the Roles and the accounts. If the node took its refusals for
+/// a missing permission, they would end each wait.
+#[tokio::test]
+#[ignore = "needs an API server"]
+async fn a_starting_server_causes_no_permanent_error() {
+    let mut server = Kubernetes::start().unwrap();
+    let store = store(&server, server.namespace());
+    let keys = [RecordKey::parse("r").unwrap()];
+    let restart = spawn_blocking(move || {
+        server.kill();
+        server.restart().unwrap();
+        server
+    });
+    while !restart.is_finished() {
+        if let Err(error) = store.connect().await.unwrap().read(&keys).await {
+            assert!(!error.kind().is_permanent(), "{error}");
+        }
+        sleep(5 * MS).await;
+    }
+    restart.await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs an API server"]
+async fn a_lock_survives_a_stall_of_etcd() {
+    let mut server = Kubernetes::start().unwrap();
+    let node = RecordNode::new(store(&server, server.namespace()));
+    let builder = Redlock::builder().node(node).ttl(30_000 * MS);
+    let lock = builder.build().unwrap().lock("r").timeout(LONG);
+    let guard = lock.renewal(Renewal::every(1_000 * MS)).await.unwrap();
+    server.stop_etcd();
+    sleep(7_000 * MS).await;
+    let after_stall = guard.lease().until();
+    server.cont();
+    let is_renewed = async || guard.lease().until() > after_stall;
+    wait_until("the lock is renewed", is_renewed).await;
+    guard.check().unwrap();
 }

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use redlock_testkit::NodeExt;
 use redlocks::{
     kubernetes::KubernetesStore,
-    node::{Delivery, FailureKind, LockNode, NodeError, Resource, Token, Ttl},
-    records::RecordNode,
+    node::{Delivery, FailureKind, LockNode, NodeError, Resource, ResourceSet, Token, Ttl},
+    records::{RecordKey, RecordNode, RecordStore},
 };
 use redlocks_tests::{patient::HOUR, secrets::Transcript};
 use tokio::{
@@ -14,13 +14,20 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// Returns the response to a request with this method. An empty one closes the connection.
+/// Returns the response to a request with this head. An empty one closes the connection.
 type Respond = Arc<dyn Fn(&str) -> String + Send + Sync>;
 
-/// Starts a server, and returns a node for it and the heads of the requests that it has received.
-async fn serve(
+/// The heads of the requests that a server has received.
+type Requests = Arc<Mutex<Vec<String>>>;
+
+async fn serve(respond: impl Fn(&str) -> String + Send + Sync + 'static) -> (RecordNode, Requests) {
+    let (store, requests) = serve_store(respond).await;
+    (RecordNode::new(store), requests)
+}
+
+async fn serve_store(
     respond: impl Fn(&str) -> String + Send + Sync + 'static,
-) -> (RecordNode, Arc<Mutex<Vec<String>>>) {
+) -> (KubernetesStore, Requests) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let respond: Respond = Arc::new(respond);
@@ -33,10 +40,10 @@ async fn serve(
         }
     });
     let store = KubernetesStore::open(format!("kubernetes://shop?server=http://{address}"));
-    (RecordNode::new(store.unwrap()), requests)
+    (store.unwrap(), requests)
 }
 
-async fn answer(socket: TcpStream, respond: Respond, requests: Arc<Mutex<Vec<String>>>) {
+async fn answer(socket: TcpStream, respond: Respond, requests: Requests) {
     let mut socket = BufReader::new(socket);
     loop {
         let mut head = String::new();
@@ -45,15 +52,15 @@ async fn answer(socket: TcpStream, respond: Respond, requests: Arc<Mutex<Vec<Str
             .await
             .is_ok_and(|length| length > 2)
         {}
-        let Some((method, _)) = head.split_once(' ') else {
+        if head.is_empty() {
             return;
-        };
+        }
         let length = head
             .lines()
             .find_map(|line| line.strip_prefix("content-length: "));
         let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
         socket.read_exact(&mut body).await.unwrap();
-        let response = respond(method);
+        let response = respond(&head);
         requests.lock().unwrap().push(head);
         if response.is_empty() || socket.write_all(response.as_bytes()).await.is_err() {
             return;
@@ -89,7 +96,8 @@ async fn each_failure_has_a_clear_error_without_the_message_of_the_server() {
         ("500 Internal Server Error", Rejected, "has failed"),
         ("503 Service Unavailable", Rejected, "has failed"),
         ("422 Unprocessable Entity", Rejected, "admission policies"),
-        ("403 Forbidden", Rejected, "admission policies"),
+        ("401 Unauthorized", Rejected, "does not accept the login"),
+        ("403 Forbidden", Rejected, "is not ready"),
         ("404 Not Found", Misconfigured, "the server has no Leases"),
         ("409 Conflict", Rejected, "(409 Conflict)"),
         ("200 OK", Protocol, "contains no Lease"),
@@ -100,6 +108,24 @@ async fn each_failure_has_a_clear_error_without_the_message_of_the_server() {
         let transcript = Transcript::default();
         transcript.error(&error);
         transcript.check(&[phrase]);
+    }
+}
+
+#[tokio::test]
+async fn only_a_refusal_after_the_start_of_the_server_is_permanent() {
+    let refusal = || response("403 Forbidden", r#"{"message": "cannot get resource"}"#);
+    let ready = || response("200 OK", "ok");
+    let overloaded = response("429 Too Many Requests", "");
+    for (responses, is_permanent) in [
+        (vec![refusal(), response("500 Not Ready", "")], false),
+        (vec![refusal(), ready(), overloaded], false),
+        (vec![refusal(), ready(), refusal()], true),
+    ] {
+        let responses = Mutex::new(responses.into_iter());
+        let (store, _) = serve_store(move |_| responses.lock().unwrap().next().unwrap()).await;
+        let keys = [RecordKey::parse("r").unwrap()];
+        let read = store.connect().await.unwrap().read(&keys).await;
+        assert_eq!(read.unwrap_err().kind().is_permanent(), is_permanent);
     }
 }
 
@@ -115,8 +141,8 @@ async fn a_response_without_a_date_is_an_error() {
 #[tokio::test]
 async fn a_write_with_an_uncertain_outcome_is_not_repeated() {
     for failure in [String::new(), response("504 Gateway Timeout", "")] {
-        let respond = move |method: &str| match method {
-            "GET" => absent(),
+        let respond = move |head: &str| match head.split_once(' ') {
+            Some(("GET", _)) => absent(),
             _ => failure.clone(),
         };
         let (node, requests) = serve(respond).await;
@@ -132,8 +158,10 @@ async fn many_long_names_fit_into_short_urls() {
     let empty = r#"{"metadata": {}, "items": []}"#;
     let (node, requests) = serve(move |_| response("200 OK", empty)).await;
     let name = |number| Resource::new(format!("{}{number}", "long".repeat(20))).unwrap();
-    let names = redlocks::node::ResourceSet::new((0..256).map(name)).unwrap();
-    assert_eq!(node.inspect_all(&names).await.unwrap().len(), 256);
+    for count in [32, 33, 64, 256] {
+        let names = ResourceSet::new((0..count).map(name)).unwrap();
+        assert_eq!(node.inspect_all(&names).await.unwrap().len(), count);
+    }
     let longest = requests.lock().unwrap().iter().map(String::len).max();
     assert!(longest.unwrap() < 5_000, "{longest:?}");
 }

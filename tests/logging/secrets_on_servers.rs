@@ -336,7 +336,7 @@ async fn clients_and_pools_of_fred_show_no_secret() {
 
 on_each_store!(a_store_that_works_or_dies_shows_no_secret);
 async fn a_store_that_works_or_dies_shows_no_secret(kind: Kind) {
-    let store = kind.start();
+    let store = kind.start_for_faults();
     let search = Search::start();
     search.use_store(&store.url()).await;
     search.check(&["Acquired {", "Released {"]);

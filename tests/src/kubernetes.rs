@@ -4,120 +4,132 @@
 //! installs them, and runs the tests that need them.
 
 mod admin;
+mod process;
 
 use std::{
     fs,
-    path::{Path, PathBuf},
-    process::Child,
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, PoisonError, Weak,
+        atomic::{AtomicU32, Ordering},
+    },
 };
 
-use rustix::process::{Pid, Signal, kill_process};
-
 pub use self::admin::{Admin, book_manifests};
+use self::process::Process;
 use crate::server::{
     Proxy, ServerError,
     certificate::Certificate,
     port::{self, Port},
-    programs,
     temp_dir::TempDir,
 };
 
-/// An API server with its etcd. The [`NAMESPACE`] has the service account and the Role of the book.
+/// A namespace with the service account and the Role of the book, on an API server with its etcd.
 ///
 /// A `kubectl proxy` logs in as that account, so that a URL can reach the server. All processes end
-/// when this is dropped, and the data is deleted.
+/// with their last user, and their data is deleted.
 #[derive(Debug)]
 pub struct Kubernetes {
     proxy: Process,
+    namespace: String,
+    cluster: Arc<Cluster>,
+}
+
+#[derive(Debug)]
+struct Cluster {
     api_server: Process,
+    etcd: Process,
     admin: Admin,
     _admin_proxy: Process,
-    _etcd: Process,
     _peer_port: Port,
     dir: TempDir,
 }
 
-/// The namespace of the application.
-pub const NAMESPACE: &str = "shop";
-
+/// Addresses and requests.
 impl Kubernetes {
-    /// Starts the server, and waits until the account has its permissions.
+    /// Starts a server that the test may stop and kill.
     pub fn start() -> Result<Self, ServerError> {
-        let dir = TempDir::new()?;
-        let folder = dir.path();
-        let Certificate { certificate, .. } = Certificate::create(folder)?;
-        fs::write(folder.join("users.csv"), "admin,admin,1,system:masters\n")?;
+        Self::on(Arc::new(Cluster::start()?))
+    }
 
-        let peer_port = port::free().ok_or_else(port::none_free)?;
-        let etcd = Process::start("etcd", folder, |port| {
-            etcd_arguments(port, peer_port.number)
-        })?;
-        let arguments = |port| api_server_arguments(port, etcd.port.number);
-        let mut api_server = Process::start("kube-apiserver", folder, arguments)?;
-        let server = api_server.port.number;
-        let proxy_for = |token: &str| {
-            Process::start("kubectl", folder, |port| {
-                proxy_arguments(port, server, token)
-            })
+    /// Shares a server with the other tests of this process, because its start takes seconds of
+    /// processor time.
+    pub fn shared() -> Result<Self, ServerError> {
+        static SHARED: Mutex<Weak<Cluster>> = Mutex::new(Weak::new());
+        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        let cluster = match shared.upgrade() {
+            Some(running) => running,
+            None => Arc::new(Cluster::start()?),
         };
-        let admin_proxy = proxy_for("admin")?;
-        let admin = Admin::at(admin_proxy.port.number);
-        api_server.wait_until(|| admin.is_ready())?;
-        admin.add_namespace(NAMESPACE)?;
+        *shared = Arc::downgrade(&cluster);
+        drop(shared);
+        Self::on(cluster)
+    }
 
-        let token = admin.new_token()?;
-        fs::create_dir(folder.join(ACCOUNT))?;
-        fs::copy(certificate, folder.join(ACCOUNT).join("ca.crt"))?;
-        fs::write(folder.join(ACCOUNT).join("token"), &token)?;
-        let mut proxy = proxy_for(&token)?;
-        proxy.wait_until_listening()?;
+    fn on(cluster: Arc<Cluster>) -> Result<Self, ServerError> {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        let namespace = format!("shop{}", COUNT.fetch_add(1, Ordering::Relaxed));
+        cluster.admin.add_namespace(&namespace, &namespace)?;
+        let token = cluster.admin.new_token(&namespace)?;
+        let folder = cluster.dir.path();
+        let account = folder.join(&namespace);
+        fs::create_dir(&account)?;
+        fs::copy(folder.join("cert.pem"), account.join("ca.crt"))?;
+        fs::write(account.join("token"), &token)?;
         Ok(Self {
-            proxy,
-            api_server,
-            admin,
-            _admin_proxy: admin_proxy,
-            _etcd: etcd,
-            _peer_port: peer_port,
-            dir,
+            proxy: Process::proxy(folder, cluster.api_server.port(), &token)?,
+            namespace,
+            cluster,
         })
     }
 
-    /// The URL of a namespace, through the proxy of the service account.
+    /// The name of the namespace.
+    #[must_use]
+    pub fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    /// The URL of a namespace, through `kubectl proxy`.
     #[must_use]
     pub fn url_of(&self, namespace: &str) -> String {
         url(namespace, self.port())
     }
 
-    /// Starts a proxy of the tests in front of that one, for the application's namespace.
-    pub fn proxy(&self) -> Result<Proxy, ServerError> {
-        Proxy::in_front_of(self.port(), |port| url(NAMESPACE, port))
-    }
-
     /// The port of `kubectl proxy` on 127.0.0.1.
     #[must_use]
     pub const fn port(&self) -> u16 {
-        self.proxy.port.number
+        self.proxy.port()
+    }
+
+    /// Starts a proxy of the tests in front of `kubectl proxy`.
+    pub fn proxy(&self) -> Result<Proxy, ServerError> {
+        Proxy::in_front_of(self.port(), |port| url(&self.namespace, port))
     }
 
     /// The address of the API server itself, which needs TLS and a token.
     #[must_use]
     pub fn address(&self) -> String {
-        format!("https://127.0.0.1:{}", self.api_server.port.number)
+        format!("https://127.0.0.1:{}", self.cluster.api_server.port())
     }
 
     /// The folder with the files `token` and `ca.crt`, as a pod has it.
     #[must_use]
     pub fn account(&self) -> PathBuf {
-        self.dir.path().join(ACCOUNT)
+        self.cluster.dir.path().join(&self.namespace)
     }
 
     /// Sends requests as the administrator.
     #[must_use]
-    pub const fn admin(&self) -> &Admin {
-        &self.admin
+    pub fn admin(&self) -> &Admin {
+        &self.cluster.admin
     }
 
-    /// The number of open connections to the proxy of the service account.
+    /// Leaves only these verbs in the Role.
+    pub fn allow_only(&self, verbs: &[&str]) -> Result<(), ServerError> {
+        self.admin().allow_only(&self.namespace, verbs)
+    }
+
+    /// The number of open connections to `kubectl proxy`.
     pub fn connections(&self) -> Result<usize, ServerError> {
         let local_address = format!("0100007F:{:04X}", self.port());
         let is_open = |socket: &&str| {
@@ -127,128 +139,75 @@ impl Kubernetes {
         let sockets = fs::read_to_string("/proc/net/tcp")?;
         Ok(sockets.lines().filter(is_open).count())
     }
+}
 
+/// Failures. These methods panic on a [shared](Self::shared) server.
+impl Kubernetes {
     /// Suspends the API server (SIGSTOP). Connections stay open, but it does not answer.
     pub fn stop(&mut self) {
-        if programs::is_running(&mut self.api_server.child) {
-            programs::suspend(&self.api_server.child);
-        }
+        self.own_cluster().api_server.stop();
     }
 
-    /// Continues a suspended API server (SIGCONT).
+    /// Suspends etcd, so that the API server accepts requests but cannot answer them.
+    pub fn stop_etcd(&mut self) {
+        self.own_cluster().etcd.stop();
+    }
+
+    /// Continues what was suspended (SIGCONT).
     pub fn cont(&mut self) {
-        if programs::is_running(&mut self.api_server.child) {
-            let _ = kill_process(Pid::from_child(&self.api_server.child), Signal::CONT);
-        }
+        self.own_cluster().etcd.cont();
+        self.own_cluster().api_server.cont();
     }
 
-    /// Kills the API server and the proxy of the account (SIGKILL). etcd keeps the data.
+    /// Kills the API server and `kubectl proxy` (SIGKILL). etcd keeps the data.
     pub fn kill(&mut self) {
         self.proxy.kill();
-        self.api_server.kill();
+        self.own_cluster().api_server.kill();
     }
 
-    /// Starts both again. Clients can reach the API server before it is ready, as in a cluster with
+    /// Starts both again. Clients can reach the API server before it is ready, as in a cluster that has
     /// only one.
     pub fn restart(&mut self) -> Result<(), ServerError> {
         self.proxy.restart()?;
-        self.api_server.restart()?;
-        self.proxy.wait_until_listening()?;
-        self.api_server.wait_until(|| self.admin.is_ready())
+        let Cluster {
+            api_server, admin, ..
+        } = self.own_cluster();
+        api_server.restart()?;
+        api_server.wait_until(|| admin.is_ready())
+    }
+
+    fn own_cluster(&mut self) -> &mut Cluster {
+        Arc::get_mut(&mut self.cluster).expect("a shared server must not fail")
     }
 }
 
-/// A program that listens on a port. It is killed when this is dropped.
-#[derive(Debug)]
-struct Process {
-    child: Child,
-    program: PathBuf,
-    arguments: Vec<String>,
-    folder: PathBuf,
-    port: Port,
-}
+impl Cluster {
+    fn start() -> Result<Self, ServerError> {
+        // Several starts at once would leave no processor for the tests that are running.
+        static STARTING: Mutex<()> = Mutex::new(());
+        let _starting = STARTING.lock().unwrap_or_else(PoisonError::into_inner);
 
-impl Process {
-    fn start(
-        name: &'static str,
-        folder: &Path,
-        arguments_for_port: impl FnOnce(u16) -> Vec<String>,
-    ) -> Result<Self, ServerError> {
-        let program = programs::find(name, []).ok_or(ServerError::NoKubernetes(name))?;
-        let port = port::free().ok_or_else(port::none_free)?;
-        let arguments = arguments_for_port(port.number);
-        let mut command = programs::logged_command(&program, folder)?;
+        let dir = TempDir::new()?;
+        let folder = dir.path();
+        Certificate::create(folder)?;
+        fs::write(folder.join("users.csv"), "admin,admin,1,system:masters\n")?;
+        let peer_port = port::free().ok_or_else(port::none_free)?;
+        let etcd = Process::etcd(folder, peer_port.number)?;
+        let mut api_server = Process::api_server(folder, etcd.port())?;
+        let admin_proxy = Process::proxy(folder, api_server.port(), "admin")?;
+        let admin = Admin::at(admin_proxy.port());
+        api_server.wait_until(|| admin.is_ready())?;
         Ok(Self {
-            child: command.args(&arguments).spawn()?,
-            program,
-            arguments,
-            folder: folder.to_owned(),
-            port,
+            api_server,
+            etcd,
+            admin,
+            _admin_proxy: admin_proxy,
+            _peer_port: peer_port,
+            dir,
         })
-    }
-
-    fn restart(&mut self) -> Result<(), ServerError> {
-        self.kill();
-        let mut command = programs::logged_command(&self.program, &self.folder)?;
-        self.child = command.args(&self.arguments).spawn()?;
-        Ok(())
-    }
-
-    fn wait_until(&mut self, is_ready: impl Fn() -> bool) -> Result<(), ServerError> {
-        programs::wait_until_ready(&mut self.child, self.port.number, &self.folder, is_ready)
-    }
-
-    fn wait_until_listening(&mut self) -> Result<(), ServerError> {
-        let address = ("127.0.0.1", self.port.number);
-        self.wait_until(|| std::net::TcpStream::connect(address).is_ok())
-    }
-
-    fn kill(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.kill();
     }
 }
 
 fn url(namespace: &str, port: u16) -> String {
     format!("kubernetes://{namespace}?server=http://127.0.0.1:{port}")
 }
-
-fn etcd_arguments(port: u16, peer_port: u16) -> Vec<String> {
-    words(&format!(
-        "--data-dir=etcd --listen-client-urls=http://127.0.0.1:{port}
-        --advertise-client-urls=http://127.0.0.1:{port}
-        --listen-peer-urls=http://127.0.0.1:{peer_port}
-        --heartbeat-interval=20 --election-timeout=200"
-    ))
-}
-
-/// The key of the certificate also signs the tokens of service accounts.
-fn api_server_arguments(port: u16, etcd_port: u16) -> Vec<String> {
-    words(&format!(
-        "--etcd-servers=http://127.0.0.1:{etcd_port} --secure-port={port}
-        --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --endpoint-reconciler-type=none
-        --tls-cert-file=cert.pem --tls-private-key-file=key.pem --cert-dir=.
-        --token-auth-file=users.csv --authorization-mode=RBAC
-        --service-account-key-file=cert.pem --service-account-signing-key-file=key.pem
-        --service-account-issuer=https://localhost --service-cluster-ip-range=10.9.0.0/24"
-    ))
-}
-
-fn proxy_arguments(port: u16, server_port: u16, token: &str) -> Vec<String> {
-    words(&format!(
-        "proxy --port={port} --server=https://127.0.0.1:{server_port}
-        --certificate-authority=cert.pem --token={token}"
-    ))
-}
-
-fn words(text: &str) -> Vec<String> {
-    text.split_whitespace().map(str::to_owned).collect()
-}
-
-const ACCOUNT: &str = "account";

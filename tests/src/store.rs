@@ -35,20 +35,40 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Starts a server of this kind.
+    /// Starts a server of this kind, for a test that never stops or kills it. Other tests may use other
+    /// stores on the same server.
     ///
     /// # Panics
     ///
     /// If it does not start.
     #[must_use]
     pub fn start(self) -> Store {
+        self.start_for(Use::Healthy)
+    }
+
+    /// Starts a server that the test may stop and kill.
+    ///
+    /// # Panics
+    ///
+    /// If it does not start.
+    #[must_use]
+    pub fn start_for_faults(self) -> Store {
+        self.start_for(Use::Faults)
+    }
+
+    fn start_for(self, usage: Use) -> Store {
         match self {
-            Self::Redis => Store::start::<Server>(),
-            Self::Postgres => Store::start::<Postgres>(),
-            Self::MySql => Store::start::<MySql>(),
-            Self::Kubernetes => Store::start::<Kubernetes>(),
+            Self::Redis => Store::start::<Server>(usage),
+            Self::Postgres => Store::start::<Postgres>(usage),
+            Self::MySql => Store::start::<MySql>(usage),
+            Self::Kubernetes => Store::start::<Kubernetes>(usage),
         }
     }
+}
+
+enum Use {
+    Healthy,
+    Faults,
 }
 
 /// Turns `async fn name(kind: Kind)` into a test for each store: `name::redis`, `name::postgres` and
@@ -107,6 +127,14 @@ pub trait StoreServer: Debug + Send {
     fn start_for_application() -> Result<Self, ServerError>
     where
         Self: Sized;
+
+    /// The same for a test without faults of the server, which may share it with other tests.
+    fn start_healthy() -> Result<Self, ServerError>
+    where
+        Self: Sized,
+    {
+        Self::start_for_application()
+    }
 
     /// The URL for the application.
     fn application_url(&self) -> String;
@@ -169,9 +197,12 @@ pub fn record_key(name: &str) -> String {
 pub struct Store(Mutex<Box<dyn StoreServer>>);
 
 impl Store {
-    fn start<S: StoreServer + 'static>() -> Self {
-        let server = S::start_for_application().expect("the server starts");
-        Self(Mutex::new(Box::new(server)))
+    fn start<S: StoreServer + 'static>(usage: Use) -> Self {
+        let server = match usage {
+            Use::Healthy => S::start_healthy(),
+            Use::Faults => S::start_for_application(),
+        };
+        Self(Mutex::new(Box::new(server.expect("the server starts"))))
     }
 
     /// The server, for what the methods below do not offer.

@@ -48,7 +48,8 @@ outages! {
     cut_in_the_middle_of_a_reply: CutInReply;
     lost_replies: LostReplies;
     lost_requests: LostRequests;
-    a_request_that_arrives_late: LateRequest;
+    // An API server abandons a request as soon as its client has closed the connection.
+    a_request_that_arrives_late: LateRequest, except: kubernetes;
     a_wrong_password_made_right: WrongPassword;
     // All API servers are equal, and hide the failovers of etcd.
     a_replica_promoted: Replica, except: kubernetes;
@@ -67,7 +68,7 @@ on_each_store!(
     locks_exclude_each_other_while_the_server_freezes_and_crashes
 );
 async fn locks_exclude_each_other_while_the_server_freezes_and_crashes(kind: Kind) {
-    let server = kind.start();
+    let server = kind.start_for_faults();
     let proxy = server.proxy_for(&server.url());
     let resource = || Resource::new("r").unwrap();
     let clock = Arc::new(TokioRuntime::new());

@@ -14,7 +14,7 @@ use crate::support::{HOUR, builder, open, wait_until};
 on_each_store!(the_store_and_two_redis_servers_survive_the_loss_of_any_one);
 async fn the_store_and_two_redis_servers_survive_the_loss_of_any_one(kind: Kind) {
     let mut redis = Servers::with(2, &Options::new().persistent()).unwrap();
-    let store = kind.start();
+    let store = kind.start_for_faults();
     let redis_urls = redis.urls();
     let store_url = store.url();
     let client = || {

@@ -19,7 +19,7 @@ on_each_store!(
     one_of_three_tries_succeeds_after_a_stall
 );
 async fn one_of_three_tries_succeeds_after_a_stall(kind: Kind) {
-    let store = kind.start();
+    let store = kind.start_for_faults();
     let hosts = hosts(&store).await;
     for stall in [300 * MS, 1_200 * MS] {
         let try_lock =
@@ -38,7 +38,7 @@ on_each_store!(
     a_job_runs_once_if_the_server_stalls_as_it_ends
 );
 async fn a_job_runs_once_if_the_server_stalls_as_it_ends(kind: Kind) {
-    let store = kind.start();
+    let store = kind.start_for_faults();
     let hosts = hosts(&store).await;
     for stall in [300 * MS, 2_500 * MS] {
         let ended = Notify::new();
@@ -72,7 +72,7 @@ on_each_store!(
     jobs_and_calls_with_a_timeout_wait_through_a_restart
 );
 async fn jobs_and_calls_with_a_timeout_wait_through_a_restart(kind: Kind) {
-    let store = kind.start();
+    let store = kind.start_for_faults();
     let hosts = hosts(&store).await;
     store.kill();
     let run = async |host: &Redlock| {
@@ -95,7 +95,7 @@ on_each_store!(
     a_restart_neither_stops_nor_repeats_a_job
 );
 async fn a_restart_neither_stops_nor_repeats_a_job(kind: Kind) {
-    let store = kind.start();
+    let store = kind.start_for_faults();
     let hosts = hosts(&store).await;
     let starts = watch::Sender::new(0);
     let phase = watch::Sender::new("before");

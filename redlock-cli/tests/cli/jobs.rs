@@ -19,7 +19,7 @@ const NEXT_HOST: [&str; 6] = ["run", "job", "--once-per=2h", "--", "echo", "ran"
 
 on_each_store!(#[ignore = "slow"] sync a_restart_neither_stops_nor_repeats_a_command_and_the_other_host_is_silent);
 fn a_restart_neither_stops_nor_repeats_a_command_and_the_other_host_is_silent(kind: Kind) {
-    let store = kind.start();
+    let store = kind.start_for_faults();
     let (mut first, input) = start(&store.url(), &[], "echo; cat");
     first.next_line();
     let (mut second, _input) = start(&store.url(), &[], "exit 1");

@@ -21,7 +21,7 @@ on_each_store!(
     a_command_runs_once_if_the_server_stalls_as_it_ends
 );
 async fn a_command_runs_once_if_the_server_stalls_as_it_ends(kind: Kind) {
-    let store = kind.start();
+    let store = kind.start_for_faults();
     for millis in [300, 2_500] {
         let name = format!("job{millis}");
         let args = [
@@ -53,7 +53,7 @@ async fn a_command_runs_once_if_the_server_stalls_as_it_ends(kind: Kind) {
 
 on_each_store!(#[ignore = "slow"] sync commands_wait_through_a_restart);
 fn commands_wait_through_a_restart(kind: Kind) {
-    let store = kind.start();
+    let store = kind.start_for_faults();
     store.kill();
     let hosts = [(); 3].map(|()| {
         start(

@@ -1,11 +1,6 @@
 //! The commands on each kind of store, alone and together with Redis.
 
-use redlocks_tests::{
-    kubernetes::{Kubernetes, NAMESPACE},
-    on_each_store,
-    server::Servers,
-    store::Kind,
-};
+use redlocks_tests::{kubernetes::Kubernetes, on_each_store, server::Servers, store::Kind};
 
 use crate::postgres::{assert_contains, run};
 
@@ -62,15 +57,12 @@ fn the_store_and_redis_form_a_majority(kind: Kind) {
 #[test]
 #[ignore = "needs an API server"]
 fn doctor_reports_a_role_on_kubernetes_that_cannot_sweep() {
-    let server = Kubernetes::start().unwrap();
-    let url = &server.url_of(NAMESPACE);
+    let server = Kubernetes::shared().unwrap();
+    let url = &server.url_of(server.namespace());
     let strict = ["doctor", "--strict", "--accept=single-node"];
     run(url, &strict, 0);
-    assert!(server.admin().list(NAMESPACE).unwrap().is_empty());
-    server
-        .admin()
-        .allow_only(&["get", "create", "update"])
-        .unwrap();
+    assert!(server.admin().list(server.namespace()).unwrap().is_empty());
+    server.allow_only(&["get", "create", "update"]).unwrap();
     assert_contains(&run(url, &strict, 1).stdout, "risk [no-sweep]");
     run(url, &["lock", "a", "10m", "--strict"], 0);
 }

@@ -9,7 +9,6 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::NAMESPACE;
 use crate::server::{
     ServerError,
     programs::{PAUSE, TIMEOUT},
@@ -81,42 +80,42 @@ impl Admin {
         Err(ServerError::Api("the watch has ended".to_owned()))
     }
 
-    /// Creates a namespace with the book's Role, and binds that to the account of the application.
-    pub fn add_namespace(&self, name: &str) -> Result<(), ServerError> {
+    /// Creates a namespace with the book's objects. Its Role is bound to the account in the namespace
+    /// `home`, which may be the same one.
+    pub fn add_namespace(&self, name: &str, home: &str) -> Result<(), ServerError> {
         let namespace = json!({ "metadata": { "name": name } });
         self.send("POST", "/api/v1/namespaces", &namespace.to_string())?;
         let [account, role, binding, ..] = book_manifests()[..] else {
             return Err(ServerError::Api("the book lacks a manifest".to_owned()));
         };
         let mut binding = binding.to_owned();
-        if name == NAMESPACE {
-            self.send("POST", &accounts(), account)?;
+        if name == home {
+            self.send("POST", &accounts(name), account)?;
         } else {
-            binding += &format!("    namespace: {NAMESPACE}\n");
+            binding += &format!("    namespace: {home}\n");
         }
         self.send("POST", &format!("{RBAC}/{name}/roles"), role)?;
         self.send("POST", &format!("{RBAC}/{name}/rolebindings"), &binding)?;
-        self.wait_for_permission(name, "get", true)
+        self.wait_for_permission(home, name, "get", true)
     }
 
-    /// Leaves only these verbs in the Role of the application's namespace.
-    pub fn allow_only(&self, verbs: &[&str]) -> Result<(), ServerError> {
-        let path = format!("{RBAC}/{NAMESPACE}/roles/redlocks");
+    /// Returns another token of the service account in this namespace.
+    pub fn new_token(&self, namespace: &str) -> Result<String, ServerError> {
+        let path = format!("{}/{ACCOUNT}/token", accounts(namespace));
+        let answer = self.send("POST", &path, "{}")?;
+        let token = answer["status"]["token"].as_str().unwrap_or_default();
+        Ok(token.to_owned())
+    }
+
+    pub(super) fn allow_only(&self, namespace: &str, verbs: &[&str]) -> Result<(), ServerError> {
+        let path = format!("{RBAC}/{namespace}/roles/redlocks");
         let mut role = self.send("GET", &path, "")?;
         role["rules"][0]["verbs"] = json!(verbs);
         self.send("PUT", &path, &role.to_string())?;
         for verb in ["get", "create", "update", "list", "delete"] {
-            self.wait_for_permission(NAMESPACE, verb, verbs.contains(&verb))?;
+            self.wait_for_permission(namespace, namespace, verb, verbs.contains(&verb))?;
         }
         Ok(())
-    }
-
-    /// Returns another token of the application's service account.
-    pub fn new_token(&self) -> Result<String, ServerError> {
-        let path = format!("{}/{ACCOUNT}/token", accounts());
-        let answer = self.send("POST", &path, "{}")?;
-        let token = answer["status"]["token"].as_str().unwrap_or_default();
-        Ok(token.to_owned())
     }
 
     pub(super) fn is_ready(&self) -> bool {
@@ -131,12 +130,13 @@ impl Admin {
     /// A change of a Role takes effect a moment after it was stored.
     fn wait_for_permission(
         &self,
+        home: &str,
         namespace: &str,
         verb: &str,
         expected: bool,
     ) -> Result<(), ServerError> {
         let review = json!({ "spec": {
-            "user": format!("system:serviceaccount:{NAMESPACE}:{ACCOUNT}"),
+            "user": format!("system:serviceaccount:{home}:{ACCOUNT}"),
             "resourceAttributes": {
                 "group": "coordination.k8s.io", "resource": "leases",
                 "namespace": namespace, "verb": verb,
@@ -175,8 +175,8 @@ impl Admin {
     }
 }
 
-fn accounts() -> String {
-    format!("/api/v1/namespaces/{NAMESPACE}/serviceaccounts")
+fn accounts(namespace: &str) -> String {
+    format!("/api/v1/namespaces/{namespace}/serviceaccounts")
 }
 
 /// The service account in the book.

@@ -10,7 +10,7 @@ use super::{
     harness::{ACQUIRE, EXTEND, Execution, Harness, Watched},
 };
 use crate::{
-    kubernetes::{Admin, Kubernetes, NAMESPACE},
+    kubernetes::{Admin, Kubernetes},
     store::StoreServer,
 };
 
@@ -24,13 +24,18 @@ pub(super) struct Leases {
 const VERBS: &[&str] = &["get", "create", "update"];
 
 pub(super) fn prepare(outage: Outage) -> Result<Harness<Leases>, Failed> {
-    let server = Kubernetes::start()?;
+    let server = match outage {
+        Outage::AbsentAtStart | Outage::Killed | Outage::Hung => Kubernetes::start()?,
+        _ => Kubernetes::shared()?,
+    };
     let verbs = match outage {
         Outage::WrongPassword => &["watch"],
         _ => VERBS,
     };
-    server.admin().allow_only(verbs)?;
-    let list = server.admin().send("GET", &Admin::leases(NAMESPACE), "")?;
+    server.allow_only(verbs)?;
+    let list = server
+        .admin()
+        .send("GET", &Admin::leases(server.namespace()), "")?;
     let start = list["metadata"]["resourceVersion"].as_str();
     let start = start.ok_or("the list has no version")?.to_owned();
     let proxy = server.proxy()?;
@@ -55,7 +60,11 @@ impl Watched for Leases {
         };
         let mut held = HashMap::new();
         let mut count = 0;
-        for lease in self.server.admin().history(NAMESPACE, &self.start)? {
+        for lease in self
+            .server
+            .admin()
+            .history(self.server.namespace(), &self.start)?
+        {
             let is_held = held_name(&lease).is_some();
             let was_held = held.insert(lease["metadata"]["name"].to_string(), is_held);
             count += u64::from((was_held == Some(true), is_held) == wanted);
@@ -64,7 +73,7 @@ impl Watched for Leases {
     }
 
     fn keys(&self) -> Result<Vec<String>, Failed> {
-        let leases = self.server.admin().list(NAMESPACE)?;
+        let leases = self.server.admin().list(self.server.namespace())?;
         Ok(leases.iter().filter_map(held_name).collect())
     }
 
@@ -84,7 +93,7 @@ impl Watched for Leases {
         harness
             .expect_error(node, ACQUIRE, Execution::NotExecuted)
             .await?;
-        harness.server.server.admin().allow_only(VERBS)?;
+        harness.server.server.allow_only(VERBS)?;
         harness.expect_recovery(node).await
     }
 }

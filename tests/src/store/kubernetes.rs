@@ -2,7 +2,7 @@ use serde_json::json;
 
 use super::{StoreServer, record_key};
 use crate::{
-    kubernetes::{Admin, Kubernetes, NAMESPACE},
+    kubernetes::{Admin, Kubernetes},
     server::ServerError,
 };
 
@@ -11,8 +11,12 @@ impl StoreServer for Kubernetes {
         Self::start()
     }
 
+    fn start_healthy() -> Result<Self, ServerError> {
+        Self::shared()
+    }
+
     fn application_url(&self) -> String {
-        self.url_of(NAMESPACE)
+        self.url_of(self.namespace())
     }
 
     fn port(&self) -> u16 {
@@ -40,7 +44,7 @@ impl StoreServer for Kubernetes {
     }
 
     fn add_store(&self, name: &str) -> Result<String, ServerError> {
-        self.admin().add_namespace(name)?;
+        self.admin().add_namespace(name, self.namespace())?;
         Ok(self.url_of(name))
     }
 
