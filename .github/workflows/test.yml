@@ -26,7 +26,7 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v6
-      # Installs other versions of the servers. Without it, their tests are left out.
+      # Installs Kubernetes and other versions of the servers. Without it, their tests are left out.
       - uses: mamba-org/setup-micromamba@v3
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       # Without nextest, the script would also run the long simulations without optimisation.
@@ -48,9 +48,9 @@ jobs:
       - run: cargo audit
       - run: scripts/dependencies
       # In the folder of such a program, the exemption in our .cargo/audit.toml does not apply.
-      - name: Audit new programs for Redis and PostgreSQL
+      - name: Audit new programs for Redis, PostgreSQL and Kubernetes
         run: |
-          for program in target/new-programs/{default,cluster*,sentinel,redis*,postgres*}; do
+          for program in target/new-programs/{default,cluster*,sentinel,redis*,postgres*,kubernetes*}; do
             (cd "$program" && cargo audit --no-fetch)
           done
 

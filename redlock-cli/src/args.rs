@@ -7,7 +7,7 @@ use clap_complete::Shell;
 
 use crate::{duration, finding::Kind, outcome::Format};
 
-/// Acquire, release and inspect distributed locks on Redis, Valkey, PostgreSQL or MySQL.
+/// Acquire, release and inspect distributed locks on Redis, Valkey, PostgreSQL, MySQL or Kubernetes.
 ///
 /// A lock is held while a majority of the nodes stores it, and ends when its TTL has passed.
 /// Durations need a unit: 500ms, 10s, "1m 30s".
@@ -39,14 +39,17 @@ pub(crate) struct Common {
     /// A URL of MySQL or MariaDB begins with mysql:// or mariadb://. Add `ssl-mode=verify_identity`
     /// for TLS, and `table=NAME` for another table.
     ///
+    /// In a pod, kubernetes:// means the Leases of its namespace. Outside the cluster, start `kubectl
+    /// proxy`, and use `kubernetes://NAMESPACE?server=http://127.0.0.1:8001`.
+    ///
     /// Other users of this machine can see the command line. A URL with a password belongs in
     /// REDLOCK_NODES. There, write a space in a password as %20. A comma separates nodes only
     /// before a scheme, so `postgres://a,b/shop` is one node.
     #[arg(long = "node", value_name = "URL", global = true)]
     pub(crate) nodes: Vec<String>,
     /// How long a node may take to answer. The default is 2s, or a quarter of the TTL if that is
-    /// less. Connecting may take another 3s, or this long if that is more. MySQL has at most 5s to
-    /// connect, and for each statement
+    /// less. Connecting may take another 3s, or this long if that is more. MySQL and Kubernetes have
+    /// at most 5s to connect, and for each request
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, global = true)]
     pub(crate) timeout: Option<Duration>,
     /// A prefix for all keys, such as app:. Programs that share the locks need the same one
@@ -341,9 +344,9 @@ pub(crate) struct Reset {
 /// Check each node, and report problems and risks
 ///
 /// Reads the settings of each node and the clock of each Redis server, and acquires and releases a
-/// lock with a random name. On MySQL, it only reads. With a problem, a node cannot vote, or its votes
-/// are worthless. With a risk, two clients may hold the same lock, or locks are slower than
-/// necessary. A note is for your information.
+/// lock with a random name. On MySQL and Kubernetes, it only reads. With a problem, a node cannot
+/// vote, or its votes are worthless. With a risk, two clients may hold the same lock, or locks are
+/// slower than necessary. A note is for your information.
 #[derive(Args, Debug)]
 #[command(after_long_help = "\
 Examples:

@@ -4,7 +4,7 @@
 
 use std::{env, error::Error, process::Command, time::Duration};
 
-use redlocks::{Redlock, node::LockNode, redis_rs::RedisNode};
+use redlocks::{Redlock, kubernetes::KubernetesStore, node::LockNode, redis_rs::RedisNode};
 use redlocks_tests::server::Options;
 use rustls::{ClientConfig, crypto::CryptoProvider};
 
@@ -17,6 +17,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
     check_missing_features();
     redlocks::open("redis://127.0.0.1")?;
     let opened = RedisNode::open(&url);
+    let leases = || KubernetesStore::new("https://127.0.0.1:6443", "shop", "account");
+    if cfg!(any(feature = "ring", feature = "aws-lc")) {
+        leases()?;
+    } else {
+        let error = leases().expect_err("there is no provider").to_string();
+        assert!(error.contains("`kubernetes-ring`"), "{error}");
+    }
     assert!(
         CryptoProvider::get_default().is_none(),
         "redlocks has installed a provider"
@@ -36,8 +43,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     opened?;
 
     // The program's own use of rustls. This panics if redlocks has added a second provider.
+    #[allow(deprecated, reason = "many programs call it")]
     let _ = ClientConfig::builder();
 
+    leases()?;
     lock(RedisNode::open(&url)?).await?;
     #[cfg(feature = "fred")]
     lock(redlocks::fred::FredNode::open(&url)?).await?;
@@ -46,7 +55,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 fn check_missing_features() {
     for (url, end) in [
-        ("postgress://db/shop", "redis://, rediss:// or unix://"),
+        ("postgress://db/shop", "rediss://, unix:// or kubernetes://"),
         ("postgres://db/shop", "the feature `postgres`: enable it"),
         ("mysql://db/shop", "the feature `mysql`: enable it"),
         ("redis-cluster://cache", "the feature `cluster`"),
