@@ -36,8 +36,16 @@ pub(super) struct Pool {
     idle: Mutex<Vec<(Open, Instant)>>,
     /// Whether the latest step has succeeded, and no connection has been closed since.
     is_connected: AtomicBool,
-    /// The latest error of a new connection, and its time.
-    last_failure: Mutex<Option<(NodeError, Instant)>>,
+    last_failure: Mutex<Option<Failure>>,
+}
+
+/// An error of a new connection, after which the pool opens no other for a moment.
+#[derive(Clone)]
+struct Failure {
+    error: NodeError,
+    pause_ends: Instant,
+    /// The keys of the read, if the error may concern only them.
+    only_for: Option<Vec<RecordKey>>,
 }
 
 /// A connection, and the time at which it was opened.
@@ -109,6 +117,28 @@ impl Pool {
         }
     }
 
+    /// Without a pause, each request would log in to a server that cannot be used.
+    fn start_pause(&self, error: &NodeError, only_for: Option<&[RecordKey]>) {
+        *locked(&self.last_failure) = Some(Failure {
+            error: error.clone(),
+            pause_ends: Instant::now() + RECONNECT_PAUSE,
+            only_for: only_for.map(<[_]>::to_vec),
+        });
+    }
+
+    /// During a pause, returns its error if that concerns these keys, and otherwise waits for its end.
+    async fn observe_pause(&self, keys: &[RecordKey]) -> Result<()> {
+        let latest = locked(&self.last_failure).clone();
+        let Some(failure) = latest.filter(|failure| Instant::now() < failure.pause_ends) else {
+            return Ok(());
+        };
+        if failure.only_for.is_none_or(|failed| failed == keys) {
+            return Err(failure.error);
+        }
+        sleep_until(failure.pause_ends).await;
+        Ok(())
+    }
+
     /// Awaits a write for at most [`STEP_TIMEOUT`], and records if it hangs.
     async fn write<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
         let started = Instant::now();
@@ -172,15 +202,14 @@ impl RecordConnection for Pooled<'_> {
         {
             return Ok(snapshot);
         }
-        // Otherwise, each request would log in to a server that cannot be used.
-        if let Some((error, failed_at)) = &*locked(&self.pool.last_failure)
-            && failed_at.elapsed() < RECONNECT_PAUSE
-        {
-            return Err(error.clone());
-        }
+        let pool = self.pool;
+        pool.observe_pause(keys).await?;
+        let open = self.take().await;
+        self.open = Some(open.inspect_err(|error| pool.start_pause(error, None))?);
         let result = self.read_within(STEP_TIMEOUT, keys).await;
+        // A store may forbid only some reads, and a permanent error would end the waits for other locks.
         result.inspect_err(|error| {
-            *locked(&self.pool.last_failure) = Some((error.clone(), Instant::now()));
+            pool.start_pause(error, error.kind().is_permanent().then_some(keys));
         })
     }
 

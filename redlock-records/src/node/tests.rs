@@ -10,8 +10,11 @@ use std::{
 };
 
 use futures::{future::try_join_all, poll};
-use redlock_core::Vote;
-use tokio::{task::yield_now, time::sleep};
+use redlock_core::{FailureKind, Vote};
+use tokio::{
+    task::yield_now,
+    time::{Instant, sleep},
+};
 
 use super::*;
 use crate::{
@@ -36,6 +39,8 @@ struct Server {
 
 enum Fault {
     Fail,
+    /// Fails with a permanent error.
+    Forbid,
     Hang,
     Panic,
     /// Reports that the step has begun, and then waits for a signal.
@@ -48,6 +53,7 @@ async fn suffer(faults: &Mutex<VecDeque<Fault>>) -> Result<()> {
     match fault {
         None => Ok(()),
         Some(Fault::Fail) => Err(closed()),
+        Some(Fault::Forbid) => Err(NodeError::new("store", FailureKind::Misconfigured)),
         Some(Fault::Hang) => pending().await,
         Some(Fault::Panic) => panic!("a deliberate panic"),
         Some(Fault::Pause(begun, resumed)) => {
@@ -317,7 +323,7 @@ async fn a_silent_connection_is_replaced() {
     let pool = Pool::new(Arc::new(store.clone()), Risks::Accept);
     pool.get().await.read(&[]).await.unwrap();
     store.fail_read(Fault::Hang);
-    let start = tokio::time::Instant::now();
+    let start = Instant::now();
     pool.get().await.read(&[]).await.unwrap();
     assert_eq!(start.elapsed(), Duration::from_secs(2));
     assert_eq!(store.0.opened.load(SeqCst), 2);
@@ -328,7 +334,7 @@ async fn a_new_connection_that_fails_is_followed_by_a_pause() {
     let store = Store::default();
     let pool = Pool::new(Arc::new(store.clone()), Risks::Accept);
     store.fail_read(Fault::Hang);
-    let start = tokio::time::Instant::now();
+    let start = Instant::now();
     for _ in 0..10 {
         let error = pool.get().await.read(&[]).await.unwrap_err();
         assert_eq!(error.kind(), FailureKind::TimedOut);
@@ -339,6 +345,23 @@ async fn a_new_connection_that_fails_is_followed_by_a_pause() {
 
     sleep(Duration::from_millis(100)).await;
     pool.get().await.read(&[]).await.unwrap();
+}
+
+/// A store may forbid only some reads. A permanent error would end the wait for the other lock.
+#[tokio::test(start_paused = true)]
+async fn a_permanent_error_of_a_read_is_repeated_only_for_its_keys() {
+    let store = Store::default();
+    let pool = Pool::new(Arc::new(store.clone()), Risks::Accept);
+    let [forbidden, other] = ["a", "b"].map(|key| [RecordKey::parse(key).unwrap()]);
+    store.fail_read(Fault::Forbid);
+    let start = Instant::now();
+    for _ in 0..10 {
+        pool.get().await.read(&forbidden).await.unwrap_err();
+    }
+    assert_eq!(store.0.opened.load(SeqCst), 1);
+
+    pool.get().await.read(&other).await.unwrap();
+    assert_eq!(start.elapsed(), Duration::from_millis(100));
 }
 
 #[tokio::test]
