@@ -71,8 +71,8 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
     } else if !has_all_runs && *status.state() == LockState::Free && recipes.is_empty() {
         // Only "free" could be misread as a job that has not run.
         outcome = outcome.message(format!(
-            "the search for a last run was cut short: if this is a scheduled job, use \
-             `redlock list {name:?}`, which has no time limit and shows errors"
+            "the search for a last run has failed or was cut short: if this is a scheduled job, \
+             use `redlock list {name:?}`, which has no time limit and shows errors"
         ));
     }
     let nodes = status.nodes().iter().map(|node| match node.answer() {

@@ -72,7 +72,7 @@ impl Status {
         let user = user.map_or("the account", |(user, _)| user);
         format!(
             "{user} may not `{verb}` Leases in this namespace: bind the Role `redlocks` to it, \
-             from the page on Kubernetes in the book"
+             with all the verbs from the page on Kubernetes in the book"
         )
     }
 }

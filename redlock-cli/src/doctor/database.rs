@@ -44,7 +44,9 @@ pub(super) async fn read_records(config: &RecordsConfig) -> NodeInfo {
     }
     let mut found = examine(node).await;
     if let Err(error) = node.check_sweep().await {
-        let text = format!("old records are never deleted: {error}");
+        // The text of the error itself would say that the node cannot be used.
+        let cause = error.cause().unwrap_or(&error);
+        let text = format!("old records are never deleted: {cause}");
         found.risks.push((Kind::NoSweep, text));
     }
     // The first lock gives the store its identity.

@@ -63,6 +63,8 @@ fn doctor_reports_a_role_on_kubernetes_that_cannot_sweep() {
     run(url, &strict, 0);
     assert!(server.admin().list(server.namespace()).unwrap().is_empty());
     server.allow_only(&["get", "create", "update"]).unwrap();
-    assert_contains(&run(url, &strict, 1).stdout, "risk [no-sweep]");
+    let report = run(url, &strict, 1).stdout;
+    assert_contains(&report, "risk [no-sweep]");
+    assert_contains(&report, "never deleted: system:serviceaccount:");
     run(url, &["lock", "a", "10m", "--strict"], 0);
 }
