@@ -68,6 +68,7 @@ mod docs {
         kubernetes "docs/kubernetes.md"
         leaders "docs/leaders.md"
         managed "docs/managed.md"
+        migrating "docs/migrating.md"
         mysql "docs/mysql.md"
         observing "docs/observing.md"
         operating "docs/operating.md"
