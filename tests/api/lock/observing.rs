@@ -10,7 +10,7 @@ use futures::FutureExt;
 use redlock_testkit::{Fault, RequestKind};
 use redlocks::{
     Error, Redlock, RedlockBuilder, Renewal, Retry,
-    node::{Capability, Resource},
+    node::Resource,
     observe::{Event, EventKind, NodeFailed, NodeRecovered, Observer, Warning},
 };
 use redlocks_tests::FLUSH_LIMIT;
@@ -411,7 +411,7 @@ panics! {
 
 /// Causes all events.
 async fn cause_all_events(nodes: &Nodes, redlock: &Redlock) {
-    nodes.memory(0).disable(Capability::Notifications);
+    nodes.memory(0).forbid_notifications();
     let guard = redlock.lock("r").await.unwrap();
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
     redlock.lock("r").timeout(20 * MS).await.unwrap_err();
