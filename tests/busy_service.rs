@@ -53,6 +53,12 @@ const HEAVY: Load = Load {
     readers: 50,
     free_locks: 500,
 };
+/// Each reader watches 32 keys, and the client of a cluster needs more time for each. With 50 readers,
+/// an unoptimised build can keep its thread busy for longer than a node timeout.
+const HEAVY_FOR_A_CLUSTER: Load = Load {
+    readers: 10,
+    ..HEAVY
+};
 /// For a node on records, which has no batches and no notifications.
 const MODERATE: Load = Load {
     held_locks: 50,
@@ -140,7 +146,8 @@ fn on_a_cluster() {
         let cluster = Cluster::start().unwrap();
         let url = format!("redis-cluster://127.0.0.1:{}", cluster[0].port());
         let service = redlocks::open(&url).unwrap();
-        run(HEAVY, service, vec![url], stall(&cluster), async || {}).await;
+        let load = HEAVY_FOR_A_CLUSTER;
+        run(load, service, vec![url], stall(&cluster), async || {}).await;
     });
 }
 
