@@ -1,4 +1,4 @@
-//! The incidents of `docs/troubleshooting.md`, with programs that use only the default settings.
+//! The incidents of `docs/troubleshooting.md`, with programs that are not prepared for them.
 
 use std::{future::pending, process, time::Duration};
 
@@ -96,7 +96,8 @@ on_each_store!(one_command_frees_a_stuck_semaphore_or_writer);
 async fn one_command_frees_a_stuck_semaphore_or_writer(kind: Kind) {
     let store = kind.start();
     let urls = [store.url()];
-    let [stuck, other] = [(); 2].map(|()| redlocks::open(&urls).unwrap());
+    // On Kubernetes, a write lock takes 33 writes, which can outlast the default node timeout.
+    let [stuck, other] = [(); 2].map(|()| patient_host(&urls));
     let _permits = stuck.semaphore("render", 2).acquire_many(2).await.unwrap();
     let _writer = stuck.rw_lock("stock").write().await.unwrap();
     // Other data with the same name must not hide the semaphore.
@@ -151,12 +152,8 @@ async fn find_the_job_that_hangs(urls: &[String]) {
 
 /// A client that loses no lock if the machine is busy.
 fn patient_host(urls: &[String]) -> Redlock {
-    let nodes = redlocks::redis_rs::RedisNode::open_all(urls).unwrap();
-    let builder = Redlock::builder()
-        .nodes(nodes)
-        .ttl(10 * LONG)
-        .node_timeout(LONG);
-    builder.build().unwrap()
+    let builder = redlocks::builder(urls).unwrap();
+    builder.ttl(10 * LONG).node_timeout(LONG).build().unwrap()
 }
 
 /// Repeats a command until its output contains `text`, and returns that output.
