@@ -82,7 +82,11 @@ on_each_store!(
 );
 async fn every_recipe_keeps_its_lock(kind: Kind) {
     let store = kind.start();
-    let redlock = redlocks::open(store.url()).unwrap();
+    // On a store of records, each request of a write lock is 33 writes, and its release may have to wait
+    // for a renewal. On a busy machine, that can take longer than the default node timeout.
+    let ttl = Duration::from_secs(32);
+    let builder = redlocks::builder(store.url()).unwrap();
+    let redlock = builder.ttl(ttl).node_timeout(ttl / 4).build().unwrap();
     let guards = [
         redlock.lock_all(["a", "b"]).await.unwrap(),
         redlock.lock("fenced").fenced().await.unwrap().into(),
@@ -90,10 +94,12 @@ async fn every_recipe_keeps_its_lock(kind: Kind) {
         redlock.rw_lock("read").read().await.unwrap(),
         redlock.rw_lock("write").write().await.unwrap(),
     ];
-    thread::sleep(STEP);
+    // Kubernetes keeps a lock for up to three seconds after its TTL.
+    thread::sleep(ttl + Duration::from_secs(4));
     for guard in guards {
         guard.check().unwrap();
-        assert!(guard.release().await.is_released());
+        let release = guard.release().await;
+        assert!(release.is_released(), "{release}");
     }
 }
 
