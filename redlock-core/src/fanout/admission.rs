@@ -54,8 +54,9 @@ pub(crate) struct RequestPermit {
     errors: Vec<(usize, NodeError)>,
 }
 
-/// The errors of a request that has timed out, if no other was answered meanwhile. The requests in
-/// the queue fail with it. Otherwise, each would wait for the timeouts of all earlier ones.
+/// The errors of a request that has timed out, if no other was answered meanwhile. The requests that
+/// were in the queue at its deadline fail with it. Otherwise, each would wait for the timeouts of all
+/// earlier ones.
 pub(crate) struct Outage(pub(crate) Vec<(usize, NodeError)>);
 
 #[derive(Default)]
@@ -79,6 +80,7 @@ struct QueuePosition {
 
 struct QueuedRequest {
     priority: Priority,
+    joined: Moment,
     node_timeout: Duration,
     permit: oneshot::Sender<Result<RequestPermit, Outage>>,
 }
@@ -123,8 +125,10 @@ impl Nodes {
             };
             nodes.background.dispose_of((request, unwanted)).await;
         });
+        let joined = self.now();
         let position = self.admission.state().join(QueuedRequest {
             priority,
+            joined,
             node_timeout,
             permit,
         });
@@ -215,11 +219,14 @@ impl RequestPermit {
             return;
         }
         state.limit.timed_out();
-        let is_patient = |(_, next): &(_, QueuedRequest)| next.node_timeout > self.node_timeout;
-        let (patient, failed) = mem::take(&mut state.queue)
-            .into_iter()
-            .partition(is_patient);
-        state.queue = patient;
+        // A blocked runtime causes timeouts, and notices them late. They say nothing about the nodes
+        // at the time of a newer request.
+        let deadline = self.started.after(self.node_timeout);
+        let fails_too = |(_, next): &(_, QueuedRequest)| {
+            next.joined <= deadline && next.node_timeout <= self.node_timeout
+        };
+        let (failed, rest) = mem::take(&mut state.queue).into_iter().partition(fails_too);
+        state.queue = rest;
         drop(state);
         for next in failed.into_values() {
             drop(next.permit.send(Err(Outage(self.errors.clone()))));

@@ -11,7 +11,7 @@ use std::{
 
 use super::custom_node::CustomNode;
 use crate::support::{MS, Nodes, SECOND, VALIDITY};
-use futures::FutureExt;
+use futures::{FutureExt, future::join_all};
 use redlock_testkit::{Fault, MemoryNode, RequestKind};
 use redlocks::{
     Error, ReleaseOutcome, Retry,
@@ -176,6 +176,33 @@ async fn a_failure_after_the_decision_turns_a_refusal_into_an_outage() {
     }
     let error = nodes.redlock().lock("r").try_acquire().await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
+}
+
+/// Requests time out while the runtime is blocked, but that is only noticed afterwards. By then, new
+/// calls may wait behind them in the admission queue.
+#[tokio::test(start_paused = true)]
+async fn a_try_after_a_blocked_runtime_does_not_fail_with_an_earlier_timeout() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let burst = |prefix: &str| {
+        let try_lock = |number| redlock.lock(format!("{prefix}{number}")).try_acquire();
+        join_all((0..20).map(try_lock))
+    };
+    for node in &nodes.0 {
+        node.rule(|_, _| Fault::Hang);
+    }
+    let mut earlier = pin!(burst("earlier"));
+    assert!(futures::poll!(&mut earlier).is_pending());
+    advance(SECOND).await;
+    for node in &nodes.0 {
+        node.heal();
+    }
+
+    let (later, earlier) = futures::join!(burst("later"), earlier);
+    assert!(matches!(earlier[0], Err(Error::Unavailable(_))));
+    for result in later {
+        assert!(result.unwrap().is_some());
+    }
 }
 
 /// An error returned from `main` is printed with `Debug`.
