@@ -14,7 +14,7 @@ use crate::support::{MS, Nodes, SECOND, VALIDITY};
 use futures::{FutureExt, future::join_all};
 use redlock_testkit::{Fault, MemoryNode, RequestKind};
 use redlocks::{
-    Error, ReleaseOutcome, Retry,
+    Error, Guard, Redlock, ReleaseOutcome, Retry,
     node::{Delivery, FailureKind, Ttl, Vote},
     settings::RestartPolicy,
 };
@@ -178,31 +178,55 @@ async fn a_failure_after_the_decision_turns_a_refusal_into_an_outage() {
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn queued_tries_fail_with_the_timeout_of_a_running_one() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    for node in &nodes.0 {
+        node.rule(|_, _| Fault::Hang);
+    }
+    let start = Instant::now();
+    let (earlier, later) = futures::join!(burst(&redlock, "earlier"), async {
+        sleep(25 * MS).await;
+        burst(&redlock, "later").await
+    });
+    assert!(earlier.iter().chain(&later).all(is_unavailable));
+    assert_eq!(start.elapsed(), 50 * MS);
+}
+
 /// Requests time out while the runtime is blocked, but that is only noticed afterwards. By then, new
 /// calls may wait behind them in the admission queue.
 #[tokio::test(start_paused = true)]
 async fn a_try_after_a_blocked_runtime_does_not_fail_with_an_earlier_timeout() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let burst = |prefix: &str| {
-        let try_lock = |number| redlock.lock(format!("{prefix}{number}")).try_acquire();
-        join_all((0..20).map(try_lock))
-    };
     for node in &nodes.0 {
         node.rule(|_, _| Fault::Hang);
     }
-    let mut earlier = pin!(burst("earlier"));
+    let mut earlier = pin!(burst(&redlock, "earlier"));
     assert!(futures::poll!(&mut earlier).is_pending());
+    // The runtime is blocked: time passes, but nothing polls the calls.
     advance(SECOND).await;
     for node in &nodes.0 {
         node.heal();
     }
 
-    let (later, earlier) = futures::join!(burst("later"), earlier);
-    assert!(matches!(earlier[0], Err(Error::Unavailable(_))));
+    // In this order, the new calls join the queue before the earlier ones notice their timeout.
+    let (later, earlier) = futures::join!(burst(&redlock, "later"), earlier);
+    assert!(earlier.iter().all(is_unavailable));
     for result in later {
         assert!(result.unwrap().is_some());
     }
+}
+
+/// Tries more locks than a new client admits at once.
+async fn burst(redlock: &Redlock, prefix: &str) -> Vec<Result<Option<Guard>, Error>> {
+    let try_lock = |number| redlock.lock(format!("{prefix}{number}")).try_acquire();
+    join_all((0..20).map(try_lock)).await
+}
+
+const fn is_unavailable(result: &Result<Option<Guard>, Error>) -> bool {
+    matches!(result, Err(Error::Unavailable(_)))
 }
 
 /// An error returned from `main` is printed with `Debug`.
