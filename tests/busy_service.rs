@@ -1,4 +1,5 @@
-//! A busy service with default settings, on each kind of connection.
+//! A busy service with default settings, on each kind of connection. Only its bursts of free locks have
+//! a longer TTL.
 //!
 //! The simulator has no client library, no socket and no tokio, so it cannot see their queues and
 //! budgets. These tests keep a processor busy, so each of them runs alone.
@@ -303,7 +304,12 @@ fn start_waiters(service: &Redlock, load: Load) -> JoinSet<Result<(), Error>> {
 async fn check_service(service: &Redlock, held: &[Guard], load: Load) {
     let free = service.lock("free").try_acquire().await.unwrap();
     release([free.unwrap()]).await;
-    let fenced = |number| service.lock(format!("free{number}")).fenced().into_future();
+    // Nothing renews a lock before its call has returned it. On a slow machine, the loop below can leave
+    // a call unpolled for longer than the default TTL.
+    let fenced = |number| {
+        let lock = service.lock(format!("free{number}")).ttl(HOUR);
+        lock.fenced().into_future()
+    };
     let mut guards = stream::iter(0..load.free_locks)
         .map(fenced)
         .buffer_unordered(load.free_locks);
