@@ -219,8 +219,8 @@ impl RequestPermit {
             return;
         }
         state.limit.timed_out();
-        // After a blocked runtime, a timeout is noticed long after its deadline. It says nothing about
-        // requests that have joined since. If the nodes do hang, those fail with the next timeout.
+        // After a blocked runtime, a timeout is noticed long after its deadline. The nodes may answer
+        // again by then, so later requests stay queued. If the nodes do hang, those fail with the next timeout.
         let deadline = self.started.after(self.node_timeout);
         let fails_too = |(_, next): &(_, QueuedRequest)| {
             next.joined <= deadline && next.node_timeout <= self.node_timeout
