@@ -46,7 +46,7 @@ fn the_lock_is_held_until_a_filter_has_written_the_end_of_the_log() {
 #[test]
 fn the_end_of_the_log_is_written_after_an_earlier_sighup() {
     let cli = TestCli::start();
-    let script = after_signals(&["HUP"]);
+    let script = after_signals(&["HUP"], SCRIPT);
     let (mut running, input, _) = start(&cli, &script, 0);
     drop(input);
     assert_eq!(running.next_line(), "last line");
@@ -57,12 +57,16 @@ fn the_end_of_the_log_is_written_after_an_earlier_sighup() {
 #[test]
 fn there_is_no_wait_after_sigterm_although_sighup_follows() {
     let cli = TestCli::start();
-    let script = after_signals(&["TERM", "HUP"]);
+    // The script waits for its worker, because a process that is still starting can miss SIGTERM.
+    let script = "exec 3<&0; read ready < <(exec timeout 200 sh -c 'echo ready; read end <&3')";
+    let script = after_signals(&["TERM", "HUP"], script);
     let mut command = cli.with_default_timeout(&["run", "a", "--ttl=306s", GRACE]);
-    command.args(["--", "bash", "-c", &script, "0"]);
+    command.args(["--", "bash", "-c", &script]);
     let (reader, _input) = pipe().unwrap();
-    let mut running = RunningCommand::start(command.env("FILTER", FILTER).stdin(reader));
-    assert_eq!(running.wait().0, Some(0));
+    let mut running = RunningCommand::start(command.stdin(reader));
+    let (code, stderr) = running.wait();
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(stderr.contains("stopping processes"), "{stderr}");
 }
 
 #[test]
@@ -113,14 +117,14 @@ fn the_session_of_a_background_process_ends_if_redlock_is_killed_during_the_wait
     });
 }
 
-/// [`SCRIPT`], after it has sent each of these signals to `redlock` and has received it back.
-fn after_signals(names: &[&str]) -> String {
+/// The script, after it has sent each of these signals to `redlock` and has received it back.
+fn after_signals(names: &[&str], script: &str) -> String {
     let round_trip = |name| {
         format!(
             "seen=; trap seen=1 {name}; kill -{name} $PPID; until [ $seen ]; do sleep 0.01; done; "
         )
     };
-    names.iter().map(round_trip).collect::<String>() + SCRIPT
+    names.iter().map(round_trip).collect::<String>() + script
 }
 
 /// Runs a script until `redlock` waits for the filter. Returns the filter's input and id, too.
