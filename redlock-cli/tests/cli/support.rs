@@ -243,22 +243,29 @@ impl RunningCommand {
         rustix::process::kill_process(self.id(), signal).unwrap();
     }
 
-    /// Waits for the process to exit, and returns its exit code and standard error. Terminates the
-    /// process if it takes too long.
+    /// Waits for the process to exit, and returns its exit code and standard error. Fails the test
+    /// if the process does not exit by itself within [`LONG`].
+    #[track_caller]
     pub(crate) fn wait(&mut self) -> (Option<i32>, String) {
         let start = Instant::now();
-        let code = loop {
-            match self.process.try_wait().unwrap() {
-                Some(status) => break exit_code(status),
-                None if start.elapsed() > LONG => self.terminate(),
-                None => thread::sleep(Duration::from_millis(5)),
+        loop {
+            if let Some(status) = self.process.try_wait().unwrap() {
+                return (exit_code(status), self.read_stderr());
             }
-        };
+            if start.elapsed() > LONG {
+                self.terminate();
+                panic!("no exit within {LONG:?}: {}", self.read_stderr());
+            }
+            thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    fn read_stderr(&mut self) -> String {
         let mut stderr = String::new();
         if let Some(pipe) = &mut self.process.stderr {
             pipe.read_to_string(&mut stderr).unwrap();
         }
-        (code, stderr)
+        stderr
     }
 
     /// Sends SIGTERM first, so that the process can end its children.
