@@ -3,7 +3,7 @@
 use std::{
     io::{BufRead, BufReader, Read},
     process::{Child, Command, ExitStatus, Output, Stdio},
-    sync::mpsc::{Receiver, channel},
+    sync::mpsc::{Receiver, RecvTimeoutError, channel},
     thread,
     time::{Duration, Instant},
 };
@@ -226,7 +226,14 @@ impl RunningCommand {
     pub(crate) fn next_line(&mut self) -> String {
         match self.lines.recv_timeout(LONG) {
             Ok(line) => line.trim().to_owned(),
-            Err(_) => {
+            Err(RecvTimeoutError::Timeout) => {
+                self.terminate();
+                panic!(
+                    "no line was printed within {LONG:?}: {}",
+                    self.read_stderr()
+                )
+            }
+            Err(RecvTimeoutError::Disconnected) => {
                 let (code, stderr) = self.wait();
                 panic!("no line was printed: {code:?} {stderr}")
             }
