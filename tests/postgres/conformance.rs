@@ -1,119 +1,125 @@
 //! The conformance suite of `redlock-testkit`, with other clients and settings than the default ones
 //! of `tests/stores`.
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use redlock_testkit::conformance::{Lacking, Subject};
 use redlocks::{
     node::{LockNode, async_trait},
-    postgres::PostgresNode,
+    postgres::{PostgresConfig, PostgresNode},
 };
-use redlocks_tests::postgres::{PgBouncer, Postgres, PostgresOptions};
+use redlocks_examples::other_postgres_client::Deadpool;
+use redlocks_tests::{
+    conformance::assert_all_rules,
+    postgres::{ADMIN, PgBouncer, Postgres, PostgresOptions},
+    server::Proxy,
+};
 
-use crate::support::open;
+use crate::support::{config, deadpool, patient};
 
-/// Creates the tests, and adds the rules that never apply to the `lacking` list. The table contains
-/// only locks, each with an expiry. It survives a restart, so there is no quarantine. It does not
-/// count subscribers: `traps` tests that their flag expires.
-macro_rules! suite {
-    ([$($attribute:tt)*] $subject:expr $(, lacking: $lacking:ident)?) => {
-        redlock_testkit::conformance_tests! {
-            #[cfg_attr(test, $($attribute)*)] $subject,
-            lacking:
-                other_data,
-                an_extension_adds_no_expiry,
-                lost_scripts_are_loaded_again,
-                dropping_a_stream_ends_its_subscription,
-                a_dropped_subscribe_leaves_no_subscription,
-                quarantine
-                $(, $lacking)?
-        }
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn all_rules_hold_through_pgbouncer() {
+    let server = Arc::new(Postgres::start().unwrap());
+    let subject = |name| OnPostgres::pooled(&server, name);
+    assert_all_rules(subject, &[LACKING, &["notifications"]].concat()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "repeat"]
+async fn exhaustive_all_rules_hold_with_the_example_for_deadpool() {
+    let server = Arc::new(Postgres::start().unwrap());
+    let open: Open = |url, schema| {
+        patient(PostgresConfig::with_connector(Deadpool(deadpool(url))).schema(schema))
     };
+    let subject = |name| OnPostgres::direct(&server, name, open);
+    assert_all_rules(subject, &[LACKING, &["notifications"]].concat()).await;
 }
 
-mod through_pgbouncer {
-    use super::*;
-
-    suite!([tokio::test, ignore = "repeat"] OnPostgres::pooled(), lacking: notifications);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "repeat"]
+async fn exhaustive_all_rules_hold_if_serializable_and_in_another_time_zone() {
+    let options = PostgresOptions::new()
+        .set("default_transaction_isolation", "serializable")
+        .set("timezone", "Pacific/Chatham")
+        .set("datestyle", "German");
+    let server = Arc::new(options.start().unwrap());
+    assert_all_rules(|name| OnPostgres::direct(&server, name, open), LACKING).await;
 }
 
-mod with_the_example_for_deadpool {
-    use redlocks::postgres::PostgresConfig;
-    use redlocks_examples::other_postgres_client::Deadpool;
+/// The rules that never apply. The table contains only locks, each with an expiry. It survives a
+/// restart, so there is no quarantine. It does not count subscribers: `traps` tests that their flag
+/// expires.
+pub(crate) const LACKING: &[&str] = &[
+    "other_data",
+    "an_extension_adds_no_expiry",
+    "lost_scripts_are_loaded_again",
+    "dropping_a_stream_ends_its_subscription",
+    "a_dropped_subscribe_leaves_no_subscription",
+    "quarantine",
+];
 
-    use super::*;
-    use crate::support::{deadpool, patient};
-
-    fn open(url: &str) -> PostgresNode {
-        patient(PostgresConfig::with_connector(Deadpool(deadpool(url))))
-    }
-
-    suite!([tokio::test, ignore = "repeat"] OnPostgres::direct(PostgresOptions::new()).with(open), lacking: notifications);
-}
-
-mod serializable_in_another_time_zone {
-    use super::*;
-
-    fn options() -> PostgresOptions {
-        PostgresOptions::new()
-            .set("default_transaction_isolation", "serializable")
-            .set("timezone", "Pacific/Chatham")
-            .set("datestyle", "German")
-    }
-
-    suite!([tokio::test, ignore = "repeat"] OnPostgres::direct(options()));
-}
-
+/// One rule's part of a shared server. Its faults do not disturb the other rules.
 pub(crate) struct OnPostgres {
-    open: fn(&str) -> PostgresNode,
-    url: String,
-    pooler: Mutex<Option<PgBouncer>>,
-    server: Mutex<Postgres>,
+    /// The name of its schema, its role and its application.
+    name: String,
+    open: Open,
+    proxy: Proxy,
+    pooler: Option<PgBouncer>,
+    server: Arc<Postgres>,
     other: OnceLock<Postgres>,
 }
 
+/// Creates a node with some client library.
+type Open = fn(url: &str, schema: &str) -> PostgresNode;
+
+fn open(url: &str, schema: &str) -> PostgresNode {
+    patient(config(url).schema(schema))
+}
+
 impl OnPostgres {
-    pub(crate) fn direct(options: PostgresOptions) -> Self {
-        let server = options.start().unwrap();
-        Self::new(&server.url(), server, None)
-    }
-
-    pub(crate) fn pooled() -> Self {
-        let server = Postgres::start().unwrap();
-        let pooler = PgBouncer::start(&server).unwrap();
-        let url = format!("{}?pgbouncer=true", pooler.url());
-        Self::new(&url, server, Some(pooler))
-    }
-
-    fn new(url: &str, server: Postgres, pooler: Option<PgBouncer>) -> Self {
+    pub(crate) fn direct(server: &Arc<Postgres>, name: String, open: Open) -> Self {
+        server
+            .sql(&format!(
+                "CREATE ROLE {name} LOGIN SUPERUSER IN ROLE {ADMIN}"
+            ))
+            .unwrap();
         Self {
+            name,
             open,
-            url: url.replace('@', &format!(":{PASSWORD}@")),
-            pooler: Mutex::new(pooler),
-            server: Mutex::new(server),
+            proxy: server.proxy().unwrap(),
+            pooler: None,
+            server: Arc::clone(server),
             other: OnceLock::new(),
         }
     }
 
-    /// Uses another client library.
-    pub(crate) fn with(self, open: fn(&str) -> PostgresNode) -> Self {
-        Self { open, ..self }
-    }
-
-    fn sql(&self, sql: &str) -> String {
-        self.server.lock().unwrap().sql(sql).unwrap()
+    fn pooled(server: &Arc<Postgres>, name: String) -> Self {
+        let pooler = PgBouncer::start(server).unwrap();
+        Self {
+            proxy: pooler.proxy().unwrap(),
+            pooler: Some(pooler),
+            ..Self::direct(server, name, open)
+        }
     }
 }
 
 #[async_trait]
 impl Subject for OnPostgres {
     async fn open(&self) -> Arc<dyn LockNode> {
-        Arc::new((self.open)(&self.url))
+        let name = &self.name;
+        let login = format!("{name}:{PASSWORD}@");
+        let mut url = self.proxy.url().replace(&format!("{ADMIN}@"), &login);
+        url += &format!("?application_name={name}");
+        if self.pooler.is_some() {
+            url += "&pgbouncer=true";
+        }
+        Arc::new((self.open)(&url, name))
     }
 
     async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {
         let other = self.other.get_or_init(|| Postgres::start().unwrap());
-        Ok(Arc::new((self.open)(&other.url())))
+        Ok(Arc::new((self.open)(&other.url(), &self.name)))
     }
 
     fn secrets(&self) -> Result<Vec<String>, Lacking> {
@@ -121,16 +127,19 @@ impl Subject for OnPostgres {
     }
 
     async fn cut_connections(&self) -> Result<(), Lacking> {
-        self.sql(
-            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE client_addr IS NOT NULL",
+        let name = &self.name;
+        // The pooler logs in with another role, and a listener has another application name.
+        let sql = format!(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+            WHERE '{name}' IN (usename, application_name)"
         );
+        assert_ne!(self.server.sql(&sql).unwrap(), "", "no connection was cut");
         Ok(())
     }
 
     async fn make_unreachable(&self) -> Result<(), Lacking> {
-        // The pooler would keep requests until the server returns.
-        *self.pooler.lock().unwrap() = None;
-        self.server.lock().unwrap().kill();
+        self.proxy.refuse();
+        self.proxy.cut();
         Ok(())
     }
 }

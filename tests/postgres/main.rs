@@ -23,7 +23,6 @@
 
 mod administrators;
 mod commits;
-#[macro_use]
 mod conformance;
 mod connections;
 mod counter;

@@ -1,12 +1,17 @@
 //! Nodes for a pool of sqlx. The parent module selects its version.
 
+use std::sync::Arc;
+
 use futures::future::join_all;
 use redlock_testkit::NodeExt;
 use redlocks::{
     node::{LockNode, Vote},
     postgres::{PostgresConfig, PostgresNode},
 };
-use redlocks_tests::postgres::{PgBouncer, Postgres, PostgresOptions};
+use redlocks_tests::{
+    conformance::assert_all_rules,
+    postgres::{PgBouncer, Postgres, PostgresOptions},
+};
 
 use super::sqlx::{
     Executor, PgPool,
@@ -14,7 +19,7 @@ use super::sqlx::{
 };
 use crate::{
     commits::{WAITING, lose_the_standby, waiting},
-    conformance::OnPostgres,
+    conformance::{LACKING, OnPostgres},
     support::{LONG, MS, acquire, builder, hour, patient, resource, token, wait_until},
 };
 
@@ -26,15 +31,20 @@ fn pool(url: &str) -> PgPool {
 }
 
 /// sqlx keeps trying to reach a server that is down, so tests of that wait for the connect timeout.
-fn open(url: &str) -> PostgresNode {
+fn open_in(url: &str, schema: &str) -> PostgresNode {
     let config = PostgresConfig::from(pool(url)).connect_timeout(5_000 * MS);
-    PostgresNode::new(config.response_timeout(LONG)).unwrap()
+    PostgresNode::new(config.response_timeout(LONG).schema(schema)).unwrap()
 }
 
-mod direct {
-    use super::*;
+fn open(url: &str) -> PostgresNode {
+    open_in(url, "redlocks")
+}
 
-    suite!([tokio::test, ignore = "repeat"] OnPostgres::direct(PostgresOptions::new()).with(open));
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn all_rules_hold() {
+    let server = Arc::new(Postgres::start().unwrap());
+    assert_all_rules(|name| OnPostgres::direct(&server, name, open_in), LACKING).await;
 }
 
 #[tokio::test]

@@ -6,6 +6,8 @@
 pub mod adapter;
 #[cfg(feature = "full")]
 pub mod busy_lock;
+#[cfg(feature = "full")]
+pub mod conformance;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 pub mod history;

@@ -29,8 +29,8 @@ pub(crate) fn url(login: &str, port: u16) -> String {
     format!("postgres://{login}@127.0.0.1:{port}/postgres")
 }
 
-/// The role of the administrator. It needs no password.
-const ADMIN: &str = "postgres";
+/// The role of the administrator. It and its members need no password.
+pub const ADMIN: &str = "postgres";
 
 /// The role of the tests that run on each store. It logs in without SCRAM, which takes a client
 /// hundreds of milliseconds in an unoptimised build.

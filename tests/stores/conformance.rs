@@ -5,10 +5,10 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt, stream};
-use redlock_testkit::conformance::{Lacking, Rule, Subject, assert_conforms};
+use redlock_testkit::conformance::{Lacking, Subject};
 use redlocks::node::{LockNode, Resource, async_trait};
 use redlocks_tests::{
+    conformance::assert_all_rules,
     on_each_store,
     server::{Proxy, ServerError},
     store::{Kind, PASSWORD, Store},
@@ -19,18 +19,10 @@ use crate::support::open;
 // The databases of one Redis server share its identity and its channels. So `tests/redis/conformance`
 // starts a server for each rule, and does that for each kind of connection.
 on_each_store!(#[ignore = "slow"] sync all_rules_hold, except: redis);
-/// The rules share a server, because its start takes longer than most of them.
 #[tokio::main(worker_threads = 2)]
 async fn all_rules_hold(kind: Kind) {
     let store = Arc::new(kind.start());
-    let check = |(number, &rule): (usize, &Rule)| {
-        let subject = OnStore::new(kind, &store, format!("rule{number}"));
-        tokio::spawn(async move { assert_conforms(rule.name(), &subject, &lacking(kind)).await })
-    };
-    let checks = stream::iter(Rule::ALL.iter().enumerate()).map(check);
-    let results: Vec<_> = checks.buffer_unordered(6).collect().await;
-    let broken: Vec<_> = results.into_iter().filter_map(Result::err).collect();
-    assert!(broken.is_empty(), "{broken:#?}");
+    assert_all_rules(|name| OnStore::new(kind, &store, name), &lacking(kind)).await;
 }
 
 /// The rules that do not apply to a store.

@@ -95,7 +95,7 @@ impl PostgresOptions {
         let host = if self.uses_tls { "hostssl" } else { "host" };
         let access = format!(
             "local all all trust\nlocal replication all trust\n\
-             {host} all {ADMIN} all trust\n{host} all {APPLICATION} all password\n\
+             {host} all +{ADMIN} all trust\n{host} all {APPLICATION} all password\n\
              {host} all all all scram-sha-256\n"
         );
         fs::write(data.join("pg_hba.conf"), access)?;
