@@ -72,7 +72,7 @@ const JOBS: usize = 3;
 
 #[test]
 #[ignore = "slow"]
-fn on_a_url() {
+fn exhaustive_on_a_url() {
     alone(async {
         let servers = Servers::start(1).unwrap();
         let service = redlocks::open(servers.urls()).unwrap();
@@ -99,7 +99,7 @@ fn on_a_borrowed_connection_manager() {
 
 #[test]
 #[ignore = "slow"]
-fn on_deadpool() {
+fn exhaustive_on_deadpool() {
     alone(async {
         let servers = Servers::start(1).unwrap();
         let config = redis::AsyncConnectionConfig::new()
@@ -132,7 +132,7 @@ fn on_a_borrowed_fred_client() {
 
 #[test]
 #[ignore = "slow"]
-fn on_three_servers() {
+fn exhaustive_on_three_servers() {
     alone(async {
         let servers = Servers::start(3).unwrap();
         let service = redlocks::open(servers.urls()).unwrap();
@@ -154,7 +154,7 @@ fn on_a_cluster() {
 
 #[test]
 #[ignore = "slow"]
-fn on_a_postgres_url() {
+fn exhaustive_on_a_postgres_url() {
     alone(async {
         let mut server = Postgres::start().unwrap();
         let urls = vec![server.url()];
@@ -187,7 +187,7 @@ fn on_a_sqlx_pool() {
 
 #[test]
 #[ignore = "slow"]
-fn on_a_mysql_url() {
+fn exhaustive_on_a_mysql_url() {
     alone(async {
         let mut server = MySql::start().unwrap();
         let urls = vec![server.url()];

@@ -23,10 +23,13 @@ defaults:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 120
+    env:
+      REDLOCKS_REQUIRE_SERVERS: 1
+      FORM: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '--exhaustive' || '--full' }}
     steps:
       - uses: actions/checkout@v6
-      # Installs Kubernetes and other versions of the servers. Without it, their tests are left out.
+      # Installs Kubernetes and other versions of the servers.
       - uses: mamba-org/setup-micromamba@v3
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       # Without nextest, the script would also run the long simulations without optimisation.
@@ -34,7 +37,7 @@ jobs:
         with:
           tool: cargo-nextest
       - uses: Swatinem/rust-cache@v2
-      - run: scripts/test --full
+      - run: scripts/test "$FORM"
 
   advisories:
     runs-on: ubuntu-latest

@@ -170,7 +170,7 @@ pub fn install_crypto_provider() {
 /// | `each_adapter!(name, flavor = "multi_thread")` | passes the arguments to `tokio::test` |
 /// | `each_adapter!(#[ignore = "slow"] name)` | gives each test these attributes |
 /// | `each_adapter!(sync name)` | calls a function that is not async |
-/// | `each_adapter!(resp3 name)` | adds `name::redis_rs_resp3` and `name::fred_resp3` |
+/// | `each_adapter!(resp3 name)` | adds `name::exhaustive_redis_rs_resp3` and `name::exhaustive_fred_resp3` |
 ///
 /// The repeats with RESP3 are ignored by default. The forms can be combined: `sync resp3 name`.
 #[macro_export]
@@ -191,8 +191,8 @@ macro_rules! each_adapter {
         mod $name {
             $crate::each_adapter!(@test $runtime $attributes $name redis_rs RedisRs Resp2);
             $crate::each_adapter!(@test $runtime $attributes $name fred Fred Resp2);
-            $crate::each_adapter!(@test $runtime [#[ignore = "repeat"]] $name redis_rs_resp3 RedisRs Resp3);
-            $crate::each_adapter!(@test $runtime [#[ignore = "repeat"]] $name fred_resp3 Fred Resp3);
+            $crate::each_adapter!(@test $runtime [#[ignore = "repeat"]] $name exhaustive_redis_rs_resp3 RedisRs Resp3);
+            $crate::each_adapter!(@test $runtime [#[ignore = "repeat"]] $name exhaustive_fred_resp3 Fred Resp3);
         }
     };
     (@test sync [$($attributes:tt)*] $name:ident $test:ident $library:ident $protocol:ident) => {

@@ -13,25 +13,25 @@ use crate::connections::kind::{Kind, RECONNECT_PAUSE, Timeouts, configure};
 
 #[test]
 #[ignore = "repeat"]
-fn redis_resp3() {
+fn exhaustive_redis_resp3() {
     assert_all(Rule::ALL, || with_resp3(Kind::RedisUrl), &[]);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn redis_client() {
+fn exhaustive_redis_client() {
     assert_all(Rule::ALL, || OnServer::of(Kind::RedisClient), &[]);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn connection_manager() {
+fn exhaustive_connection_manager() {
     assert_all(Rule::ALL, || OnServer::of(Kind::ConnectionManager), &[]);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn multiplexed_connection() {
+fn exhaustive_multiplexed_connection() {
     let subject = || OnServer::of(Kind::MultiplexedConnection).without_reconnecting();
     assert_all(
         Rule::ALL,
@@ -69,37 +69,37 @@ fn cluster_connection() {
 
 #[test]
 #[ignore = "repeat"]
-fn deadpool() {
+fn exhaustive_deadpool() {
     assert_all(Rule::ALL, || OnServer::of(Kind::Deadpool), &[]);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn fred_resp3() {
+fn exhaustive_fred_resp3() {
     assert_all(Rule::ALL, || with_resp3(Kind::FredUrl), &[]);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn fred_config() {
+fn exhaustive_fred_config() {
     assert_all(Rule::ALL, || OnServer::of(Kind::FredConfig), &[]);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn fred_client() {
+fn exhaustive_fred_client() {
     assert_all(Rule::ALL, || OnServer::of(Kind::FredClient), &[]);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn fred_pool() {
+fn exhaustive_fred_pool() {
     assert_all(Rule::ALL, || OnServer::of(Kind::FredPool), &[]);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn the_example_of_another_client() {
+fn exhaustive_the_example_of_another_client() {
     let open = |url: String, policy| async move {
         let config =
             ConnectionManagerConfig::new().set_max_delay(RECONNECT_PAUSE.as_millis().try_into()?);

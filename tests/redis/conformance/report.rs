@@ -9,7 +9,7 @@ use crate::connections::kind::Kind;
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn report() {
+async fn exhaustive_report() {
     let columns = [
         Report::of("redis-rs", async || OnServer::of(Kind::RedisUrl)).await,
         Report::of("fred", async || OnServer::of(Kind::FredUrl)).await,

@@ -14,43 +14,43 @@ use crate::locks::support::{LONG, MS};
 
 #[test]
 #[ignore = "repeat"]
-fn redis_client() {
+fn exhaustive_redis_client() {
     assert_survives_outages(Kind::RedisClient);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn connection_manager() {
+fn exhaustive_connection_manager() {
     assert_survives_outages(Kind::ConnectionManager);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn multiplexed_connection() {
+fn exhaustive_multiplexed_connection() {
     assert_survives_outages(Kind::MultiplexedConnection);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn deadpool() {
+fn exhaustive_deadpool() {
     assert_survives_outages(Kind::Deadpool);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn fred_config() {
+fn exhaustive_fred_config() {
     assert_survives_outages(Kind::FredConfig);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn fred_client() {
+fn exhaustive_fred_client() {
     assert_survives_outages(Kind::FredClient);
 }
 
 #[test]
 #[ignore = "repeat"]
-fn fred_pool() {
+fn exhaustive_fred_pool() {
     assert_survives_outages(Kind::FredPool);
 }
 

@@ -84,8 +84,8 @@ impl Libraries {
     }
 }
 
-/// Turns `async fn name(libraries: Libraries)` into the tests `name::redis_rs` and `name::mixed`.
-/// The second one is ignored by default.
+/// Turns `async fn name(libraries: Libraries)` into the tests `name::redis_rs` and
+/// `name::exhaustive_mixed`. The second one is ignored by default.
 ///
 /// Attributes apply to the first test. Further arguments are passed to `tokio::test`.
 macro_rules! also_with_mixed_libraries {
@@ -101,7 +101,7 @@ macro_rules! also_with_mixed_libraries {
 
             #[tokio::test($($($runtime)+)?)]
             #[ignore = "repeat"]
-            async fn mixed() {
+            async fn exhaustive_mixed() {
                 super::$name(Libraries::Mixed).await;
             }
         }

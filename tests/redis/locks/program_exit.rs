@@ -53,7 +53,7 @@ fn a_lock_is_released_when_main_returns() {
 
 #[test]
 #[ignore = "slow"]
-fn two_hundred_programs_in_a_row_find_the_lock_free() {
+fn exhaustive_two_hundred_programs_in_a_row_find_the_lock_free() {
     for count in [1, 3] {
         let servers = Servers::start(count).unwrap();
         for how in ["return", "panic", "fred"] {

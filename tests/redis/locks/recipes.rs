@@ -169,13 +169,13 @@ fn a_semaphore_has_no_surplus_holders_while_servers_fail() {
 
 #[test]
 #[ignore = "slow"]
-fn a_semaphore_has_no_surplus_holders_in_thirty_seconds_of_failing_servers() {
+fn exhaustive_a_semaphore_has_no_surplus_holders_in_thirty_seconds_of_failing_servers() {
     share_a_semaphore(30);
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn latency_of_permits_is_measured() {
+async fn exhaustive_latency_of_permits_is_measured() {
     let servers = five();
     let here = Libraries::RedisRs.redlock(&servers);
     let there = Libraries::RedisRs.redlock(&servers);
@@ -249,7 +249,7 @@ async fn a_scheduled_job_runs_once_on_three_hosts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn two_hundred_ticks_are_two_hundred_runs() {
+async fn exhaustive_two_hundred_ticks_are_two_hundred_runs() {
     run_jobs(10, 20).await;
 }
 
@@ -404,7 +404,7 @@ fn there_is_one_leader_although_leaders_are_killed() {
 
 #[test]
 #[ignore = "slow"]
-fn there_is_one_leader_although_fifty_leaders_are_killed() {
+fn exhaustive_there_is_one_leader_although_fifty_leaders_are_killed() {
     replace_leaders(50, End::Kill);
 }
 

@@ -115,11 +115,13 @@ async fn two_hundred_tasks_survive_failing_servers(libraries: Libraries) {
 
 also_with_mixed_libraries!(
     #[ignore = "slow"]
-    two_hundred_tasks_survive_twelve_seconds_of_failing_servers,
+    exhaustive_two_hundred_tasks_survive_twelve_seconds_of_failing_servers,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn two_hundred_tasks_survive_twelve_seconds_of_failing_servers(libraries: Libraries) {
+async fn exhaustive_two_hundred_tasks_survive_twelve_seconds_of_failing_servers(
+    libraries: Libraries,
+) {
     soak(libraries, 12).await;
 }
 

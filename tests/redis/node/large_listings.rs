@@ -53,10 +53,10 @@ async fn listing_thousands_of_locks_does_not_block_the_server(adapter: Adapter) 
 
 each_adapter!(
     #[ignore = "slow"]
-    listing_a_hundred_thousand_locks_does_not_block_the_server,
+    exhaustive_listing_a_hundred_thousand_locks_does_not_block_the_server,
     flavor = "multi_thread"
 );
-async fn listing_a_hundred_thousand_locks_does_not_block_the_server(adapter: Adapter) {
+async fn exhaustive_listing_a_hundred_thousand_locks_does_not_block_the_server(adapter: Adapter) {
     list_without_blocking(adapter, 100_000).await;
 }
 
@@ -168,7 +168,7 @@ async fn a_redlock_lists_thousands_of_locks_with_bounded_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn a_redlock_lists_a_hundred_thousand_locks_with_bounded_memory() {
+async fn exhaustive_a_redlock_lists_a_hundred_thousand_locks_with_bounded_memory() {
     list_with_bounded_memory(100_000).await;
 }
 
