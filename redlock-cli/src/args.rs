@@ -47,9 +47,9 @@ pub(crate) struct Common {
     /// before a scheme, so `postgres://a,b/shop` is one node.
     #[arg(long = "node", value_name = "URL", global = true)]
     pub(crate) nodes: Vec<String>,
-    /// How long a node may take to answer. The default is 2s, or a quarter of the TTL if that is
-    /// less. Connecting may take another 3s, or this long if that is more. MySQL and Kubernetes have
-    /// at most 5s to connect, and for each request
+    /// How long a node may take to answer. The default is a quarter of the TTL, but at most 2s, or
+    /// 7.5s on Kubernetes. Connecting may take another 3s, or this long if that is more. MySQL and
+    /// Kubernetes have at most 5s to connect, and for each read or write
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, global = true)]
     pub(crate) timeout: Option<Duration>,
     /// A prefix for all keys, such as app:. Programs that share the locks need the same one

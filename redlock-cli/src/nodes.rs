@@ -114,7 +114,11 @@ pub(crate) fn record_node(common: &Common, node: RecordNode) -> RecordNode {
 /// Returns a builder with the nodes, for locks with this TTL.
 pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, Outcome> {
     let timeout = timeout(common, ttl);
-    let mut builder = Redlock::builder().ttl(ttl).node_timeout(timeout);
+    let mut builder = Redlock::builder().ttl(ttl);
+    // The library's default depends on the store.
+    if let Some(timeout) = common.timeout {
+        builder = builder.node_timeout(timeout);
+    }
     for config in configs(common)? {
         builder = match config {
             NodeConfig::Redis(config) => {
@@ -140,7 +144,7 @@ pub(crate) fn default_ttl(common: &Common) -> Duration {
     common.quarantine.map_or(ttl, |longest| ttl.min(longest))
 }
 
-/// How long a node may take to answer.
+/// How long a server of Redis or PostgreSQL may take to answer.
 pub(crate) fn timeout(common: &Common, ttl: Duration) -> Duration {
     common
         .timeout
@@ -242,11 +246,11 @@ fn read_pem(path: &Path) -> Result<Vec<u8>, Outcome> {
     }
 }
 
-/// The TTL that `unlock` assumes, since it does not know the real one. The value hardly matters: it
-/// only limits release retries, and the program exits before that limit.
-const DEFAULT_TTL: Duration = Duration::from_secs(10);
+/// The TTL that `unlock` assumes, since it does not know the real one. It is long enough to give
+/// each store its full default node timeout.
+const DEFAULT_TTL: Duration = Duration::from_secs(30);
 
-/// The upper bound of the default node timeout, as in the library.
+/// The upper bound of the default node timeout on Redis and PostgreSQL, as in the library.
 const MAX_DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The library's default. Connecting takes several round trips: TCP, TLS, login and the checks.

@@ -1,6 +1,6 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use redlock_core::{Error, NodeError, async_trait};
+use redlock_core::{Error, NodeError, NodeInfo, async_trait};
 use redlock_records::{RecordConnection, RecordStore};
 
 use crate::{
@@ -15,6 +15,9 @@ use crate::{
 ///
 /// It is meant for leaders, jobs and dozens of locks. The API server shows its time only in whole
 /// seconds, so each lock stays there two seconds longer than its holder believes.
+///
+/// A control plane can be slow for seconds, so the default TTL is 30 s, and the default node timeout
+/// is 7.5 s.
 ///
 /// It reads no kubeconfig, and ignores `HTTPS_PROXY`.
 #[derive(Clone, derive_more::Debug)]
@@ -76,6 +79,12 @@ impl RecordStore for KubernetesStore {
     async fn connect(&self) -> Result<Box<dyn RecordConnection>, NodeError> {
         let api = Api::new(Arc::clone(&self.target))?;
         Ok(Box::new(Connection::new(api)))
+    }
+
+    /// An unreachable admission webhook commonly delays each write by 3 s. A request can need two
+    /// writes, or wait behind another request.
+    fn info(&self) -> NodeInfo {
+        NodeInfo::new().with_slowest_answer(Duration::from_millis(7500))
     }
 
     /// One second for the resolution of the `Date` header, and one for the difference between the

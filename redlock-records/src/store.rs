@@ -44,8 +44,9 @@ pub trait RecordStore: Send + Sync + 'static {
         false
     }
 
-    /// Returns the [risks](NodeInfo::with_risk) of the store's settings, without a request. The node
-    /// adds its capabilities and the identity of the store.
+    /// Returns the [risks](NodeInfo::with_risk) of the store's settings, and its
+    /// [slowest answer](NodeInfo::with_slowest_answer), without a request. The node adds its
+    /// capabilities and the identity of the store.
     fn info(&self) -> NodeInfo {
         NodeInfo::new()
     }

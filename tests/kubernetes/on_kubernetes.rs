@@ -308,7 +308,7 @@ async fn a_starting_server_causes_no_permanent_error() {
 async fn a_lock_survives_a_stall_of_etcd() {
     let mut server = Kubernetes::start().unwrap();
     let node = RecordNode::new(store(&server, server.namespace()));
-    let builder = Redlock::builder().node(node).ttl(30_000 * MS);
+    let builder = Redlock::builder().node(node);
     let lock = builder.build().unwrap().lock("r").timeout(LONG);
     let guard = lock.renewal(Renewal::every(1_000 * MS)).await.unwrap();
     server.stop_etcd();

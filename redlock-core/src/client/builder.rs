@@ -3,7 +3,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 use super::{redlock::Redlock, shared::Client};
 use crate::{
     events::{Observer, Observers},
-    fanout::Nodes,
+    fanout::{NodeTimeout, Nodes},
     held::{Backup, FenceCache, HeldLocks, RenewalQueue, Route, Settings},
     node::{LockNode, PrefixedNode, check_prefix},
     outcome::Error,
@@ -26,6 +26,9 @@ use crate::{
 /// | [`grace`](Self::grace) | none |
 /// | [`owner`](Self::owner) | none: a lock shows the host name and the process ID |
 /// | [`key_prefix`](Self::key_prefix) | none |
+///
+/// A node for a [slow store](crate::NodeInfo::with_slowest_answer) raises the first two defaults. On
+/// Kubernetes, the TTL is 30 s, and the node timeout is at most 7.5 s.
 #[derive(Clone, Debug, Default)]
 #[must_use = "a builder does nothing until it is built"]
 pub struct RedlockBuilder {
@@ -129,10 +132,10 @@ impl RedlockBuilder {
     /// A lock is acquired as soon as a majority has answered, so slow nodes do not delay it. An
     /// attempt takes this long if a majority does not answer.
     ///
-    /// The default is a quarter of the lock's TTL, but at most two seconds. For a longer one, also
-    /// raise the `response_timeout` of the nodes.
+    /// The default is a quarter of the lock's TTL, but at most 2 s, or 7.5 s on Kubernetes. For a
+    /// longer one, also raise the `response_timeout` of the nodes.
     pub fn node_timeout(mut self, node_timeout: Duration) -> Self {
-        self.settings.node_timeout = Some(node_timeout);
+        self.settings.node_timeout = NodeTimeout::Fixed(node_timeout);
         self
     }
 
@@ -209,7 +212,10 @@ impl RedlockBuilder {
         let owner = self.owner.transpose()?;
         let nodes = with_prefix(self.nodes, &self.key_prefix)?;
         check_labels(&nodes)?;
-        let settings = self.settings;
+        let mut settings = self.settings;
+        for node in &nodes {
+            settings.allow_for(node.info().slowest_answer());
+        }
         let defaults = settings.check(settings.lock)?;
         let Runtimes { runtime, thread } = match self.runtime {
             Some(runtime) => Runtimes {

@@ -129,7 +129,8 @@ impl<G> Lock<G> {
         self
     }
 
-    /// How long the nodes keep the lock if this process stops renewing it. Default: 10 s.
+    /// How long the nodes keep the lock if this process stops renewing it. Default: 10 s, or 30 s
+    /// on Kubernetes.
     ///
     /// Set it to the longest time that others may wait after a crash, not to the duration of the
     /// job.

@@ -4,8 +4,8 @@ use futures::{FutureExt, StreamExt, select_biased, stream::FuturesUnordered};
 use smallvec::SmallVec;
 
 use super::{
-    admission::Admission, background::Background, health::Purpose, round_trip::RttEstimate,
-    warnings::Warned,
+    admission::Admission, background::Background, health::Purpose, node_timeout::NodeTimeout,
+    round_trip::RttEstimate, warnings::Warned,
 };
 use crate::{
     events::Observers,
@@ -23,8 +23,7 @@ pub(crate) struct Nodes {
     nodes: Vec<Arc<dyn LockNode>>,
     pub(crate) labels: Arc<[Arc<str>]>,
     pub(crate) quorum: Quorum,
-    /// If this is `None`, the node timeout depends on the TTL.
-    fixed_timeout: Option<Duration>,
+    timeout: NodeTimeout,
     pub(crate) rtt: RttEstimate,
     pub(super) admission: Admission,
     pub(crate) runtime: Arc<dyn Runtime>,
@@ -40,7 +39,7 @@ impl Nodes {
     pub(crate) fn new(
         nodes: Vec<Arc<dyn LockNode>>,
         quorum: Quorum,
-        fixed_timeout: Option<Duration>,
+        timeout: NodeTimeout,
         runtime: Arc<dyn Runtime>,
         random: Arc<dyn Random>,
         background: Background,
@@ -50,7 +49,7 @@ impl Nodes {
             labels: nodes.iter().map(|node| Arc::from(node.label())).collect(),
             nodes,
             quorum,
-            fixed_timeout,
+            timeout,
             rtt: RttEstimate::default(),
             admission: Admission::default(),
             runtime,
@@ -84,7 +83,7 @@ impl Nodes {
             ..Self::new(
                 nodes,
                 self.quorum,
-                self.fixed_timeout,
+                self.timeout,
                 runtime,
                 random,
                 background,
@@ -218,8 +217,7 @@ impl Nodes {
     /// Safety does not depend on this timeout: validity is computed from the time that actually
     /// passed.
     pub(crate) fn node_timeout(&self, ttl: Ttl) -> Duration {
-        self.fixed_timeout
-            .unwrap_or_else(|| default_node_timeout(ttl))
+        self.timeout.for_ttl(ttl)
     }
 
     /// The longest time that nodes may take to answer, whatever the TTL.
@@ -279,12 +277,6 @@ impl Index<usize> for Nodes {
     fn index(&self, index: usize) -> &Self::Output {
         &*self.nodes[index]
     }
-}
-
-/// The node timeout for locks with this TTL, unless the user has set one. It outlasts the stalls of
-/// an ordinary server, and leaves time to repeat a renewal twice.
-pub(crate) fn default_node_timeout(ttl: Ttl) -> Duration {
-    (ttl.get() / 4).min(Duration::from_secs(2))
 }
 
 /// Turns a panic in a call to a node into a `NodeError`.

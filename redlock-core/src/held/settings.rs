@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use crate::{
-    fanout::default_node_timeout,
+    fanout::NodeTimeout,
     rules::{Drift, Renewal, RenewalSchedule, Retry, Timing},
     types::{ConfigError, Ttl},
 };
@@ -16,7 +16,7 @@ pub(crate) struct Settings {
     pub(crate) timeout: Option<Duration>,
     pub(crate) drift: Drift,
     pub(crate) grace: Duration,
-    pub(crate) node_timeout: Option<Duration>,
+    pub(crate) node_timeout: NodeTimeout,
 }
 
 /// The settings that each lock can change.
@@ -24,6 +24,8 @@ pub(crate) struct Settings {
 pub(crate) struct LockSettings {
     /// `None` unless the user has set one.
     pub(crate) ttl: Option<Duration>,
+    /// The TTL that suits the nodes.
+    pub(crate) default_ttl: Duration,
     pub(crate) renewal: Renewal,
     /// `None` for no limit.
     pub(crate) max_hold: Option<Duration>,
@@ -48,10 +50,19 @@ pub(crate) struct ValidSettings {
 }
 
 impl Settings {
+    /// Raises the defaults as far as a node needs that can take this long to answer.
+    pub(crate) fn allow_for(&mut self, slowest_answer: Duration) {
+        if let NodeTimeout::AtMost(limit) = &mut self.node_timeout {
+            *limit = slowest_answer.max(*limit);
+        }
+        let ttl = slowest_answer.saturating_mul(NodeTimeout::PER_TTL);
+        self.lock.default_ttl = ttl.max(self.lock.default_ttl);
+    }
+
     /// Checks that the settings of one lock fit together, and fit these settings.
     pub(crate) fn check(&self, lock: LockSettings) -> Result<ValidSettings, ConfigError> {
         let ttl = Ttl::try_new(lock.ttl())?;
-        let node_timeout = self.node_timeout.unwrap_or(default_node_timeout(ttl));
+        let node_timeout = self.node_timeout.for_ttl(ttl);
         self.check_node_timeout(node_timeout, ttl)?;
         let max_hold = lock.max_hold.unwrap_or(Duration::MAX);
         self.check_hold_times(lock.ttl(), lock.hold_at_least, max_hold)?;
@@ -114,7 +125,7 @@ impl Settings {
 
 impl LockSettings {
     pub(crate) fn ttl(&self) -> Duration {
-        self.ttl.unwrap_or(Duration::from_secs(10))
+        self.ttl.unwrap_or(self.default_ttl)
     }
 }
 
@@ -122,6 +133,7 @@ impl Default for LockSettings {
     fn default() -> Self {
         Self {
             ttl: None,
+            default_ttl: Duration::from_secs(10),
             renewal: Renewal::default(),
             max_hold: None,
             hold_at_least: Duration::ZERO,

@@ -77,7 +77,7 @@ impl Redlock {
 ///
 /// | setting | default |
 /// |---|---|
-/// | [`timeout`](Self::timeout) | the TTL of the lock, plus its grace period, plus 10 s: 20 s in all |
+/// | [`timeout`](Self::timeout) | the TTL of the lock, plus its grace period, plus 10 s: usually 20 s in all |
 /// | [`cache_timeout`](Self::cache_timeout) | 2 s |
 /// | [`configure_lock`](Self::configure_lock) | the settings of the `Redlock` |
 #[derive(Clone, Debug)]

@@ -76,7 +76,8 @@ impl Redlock {
 /// [`configure_lock`](Self::configure_lock) win.
 ///
 /// * Its TTL is a minute, so that the job survives a restart of the server. If the window is
-///   shorter, the TTL is the window, but at least 10 s. It never exceeds [`Lock::max_hold`].
+///   shorter, the TTL is the window, but at least the default of other locks. It never
+///   exceeds [`Lock::max_hold`].
 /// * The timeout of `once_per_tick` is its period plus the TTL and the grace. It also applies in an
 ///   outage.
 /// * `once` has no timeout, and waits through an outage for as long as the window.

@@ -1,0 +1,123 @@
+//! The default settings for Kubernetes, on a node in memory and in virtual time.
+
+use std::{sync::Arc, time::Duration};
+
+use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind};
+use redlocks::{
+    Redlock, RedlockBuilder,
+    kubernetes::KubernetesStore,
+    node::{
+        Capability, KeyState, LockNode, NodeError, NodeInfo, Reply, Request, Resource, async_trait,
+    },
+    records::RecordStore,
+    runtime::TokioRuntime,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_is_elected_and_stays_although_each_write_takes_three_seconds() {
+    let server = ApiServer::new();
+    server.node.rule(|kind, _| match kind {
+        RequestKind::Inspect => Fault::None,
+        _ => Fault::DelayRequest(3 * SECOND),
+    });
+    let leadership = server.builder().build().unwrap().leader("l").spawn();
+    let elected = timeout(60 * SECOND, leadership.elected()).await;
+    let term = elected.unwrap().unwrap();
+    sleep(300 * SECOND).await;
+    assert!(term.loss().is_valid());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_stays_through_a_stall_of_eight_seconds_at_any_time() {
+    for start in 0..20 {
+        let server = ApiServer::new();
+        let leadership = server.builder().build().unwrap().leader("l").spawn();
+        let term = leadership.elected().await.unwrap();
+        sleep(start * SECOND).await;
+        server.node.inner().hang();
+        sleep(8 * SECOND).await;
+        server.node.inner().resume();
+        sleep(60 * SECOND).await;
+        assert!(term.loss().is_valid(), "a stall after {start} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_settings_of_the_user_win() {
+    type Setting = fn(RedlockBuilder) -> RedlockBuilder;
+    let cases: [(Setting, _, _); 4] = [
+        (|builder| builder, 30 * SECOND, SECOND * 15 / 2),
+        (|builder| builder.ttl(4 * SECOND), 4 * SECOND, SECOND),
+        (
+            |builder| builder.ttl(90 * SECOND),
+            90 * SECOND,
+            SECOND * 15 / 2,
+        ),
+        (|builder| builder.node_timeout(SECOND), 30 * SECOND, SECOND),
+    ];
+    for (setting, ttl, node_timeout) in cases {
+        let server = ApiServer::new();
+        let redlock = setting(server.builder().key_prefix("app:"))
+            .build()
+            .unwrap();
+        assert_eq!(redlock.lock("a").await.unwrap().lease().ttl().get(), ttl);
+        server.node.inner().hang();
+        let start = Instant::now();
+        redlock.lock("b").try_acquire().await.unwrap_err();
+        assert_eq!(start.elapsed(), node_timeout);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_gets_the_longer_of_both_defaults() {
+    let redlock = ApiServer::new().builder().build().unwrap();
+    for (window, ttl) in [(1, 30), (3600, 60)] {
+        let job = redlock.once("job", window, window * SECOND);
+        let (guard, _mark) = job.acquire().await.unwrap().unwrap();
+        assert_eq!(guard.lease().ttl().get(), ttl * SECOND);
+    }
+}
+
+/// A node in memory that describes itself as the real store does.
+#[derive(Clone, Debug)]
+struct ApiServer {
+    node: Arc<FaultyNode<MemoryNode>>,
+    info: NodeInfo,
+}
+
+impl ApiServer {
+    fn new() -> Self {
+        let store = KubernetesStore::open("kubernetes://shop?server=http://127.0.0.1:1").unwrap();
+        let memory = MemoryNode::cluster(1).remove(0);
+        Self {
+            node: Arc::new(FaultyNode::new(memory, Arc::new(TokioRuntime::new()))),
+            info: store.info().with(Capability::Fencing),
+        }
+    }
+
+    fn builder(&self) -> RedlockBuilder {
+        Redlock::builder().node(self.clone())
+    }
+}
+
+#[async_trait]
+impl LockNode for ApiServer {
+    fn label(&self) -> &str {
+        self.node.label()
+    }
+
+    async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
+        self.node.call(request).await
+    }
+
+    async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
+        self.node.inspect(resource).await
+    }
+
+    fn info(&self) -> NodeInfo {
+        self.info.clone()
+    }
+}
+
+const SECOND: Duration = Duration::from_secs(1);
