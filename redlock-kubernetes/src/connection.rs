@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use futures::future::try_join_all;
+use futures::future::join;
 use redlock_core::{FailureKind, NodeError, async_trait};
 use redlock_records::{OldRecord, Record, RecordConnection, RecordKey, Snapshot, StoreTime};
 
@@ -38,6 +38,19 @@ impl Connection {
         }
         let value = Vec::from_iter(value);
         Ok(Dated { now, value })
+    }
+
+    /// Reads two Leases at the same time, on two sockets.
+    ///
+    /// The sockets can lead to different API servers, of which only one works. So if only one request
+    /// fails, it gets a second try.
+    async fn get_both(&self, a: &RecordKey, b: &RecordKey) -> Result<[Leases; 2], NodeError> {
+        match join(self.get(a), self.get(b)).await {
+            (Ok(first), Ok(second)) => Ok([first, second]),
+            (Ok(first), Err(_)) => Ok([first, self.get(b).await?]),
+            (Err(_), Ok(second)) => Ok([self.get(a).await?, second]),
+            (Err(error), Err(_)) => Err(error),
+        }
     }
 
     /// Reads several of our Leases at once. The result may contain further ones.
@@ -82,10 +95,11 @@ impl Connection {
 #[async_trait]
 impl RecordConnection for Connection {
     async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot, NodeError> {
-        let answers = if keys.len() <= KEYS_OF_ONE_LOCK {
-            try_join_all(keys.iter().map(|key| self.get(key))).await?
-        } else {
-            vec![self.select(keys).await?]
+        let answers = match keys {
+            [] => Vec::new(),
+            [key] => vec![self.get(key).await?],
+            [lock, queue] => self.get_both(lock, queue).await?.into(),
+            _ => vec![self.select(keys).await?],
         };
         let times = answers.iter().map(|answer| answer.now);
         self.read_at = times.min().unwrap_or_default();
@@ -142,9 +156,6 @@ impl RecordConnection for Connection {
         self.api.check_delete().await
     }
 }
-
-/// The record of a lock, and that of its queue.
-const KEYS_OF_ONE_LOCK: usize = 2;
 
 /// The URL of a request that names this many has under 5 kB. Many proxies accept no more than 8 kB.
 const KEYS_PER_URL: usize = 64;

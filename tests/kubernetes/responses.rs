@@ -129,6 +129,35 @@ async fn only_a_refusal_after_the_start_of_the_server_is_permanent() {
     }
 }
 
+/// The two requests of a read can reach different API servers.
+#[tokio::test]
+async fn a_request_of_a_read_is_repeated_once_if_the_other_one_has_succeeded() {
+    for failure in [String::new(), response("500 Internal Server Error", "")] {
+        for (failing, is_ok, sent) in [
+            (vec!["/a "], true, 3),
+            (vec!["/b "], true, 3),
+            (vec!["/a ", "/a "], false, 3),
+            (vec!["/a ", "/b "], false, 2),
+        ] {
+            let left = Mutex::new(failing.clone());
+            let failure = failure.clone();
+            let respond = move |head: &str| {
+                let mut left = left.lock().unwrap();
+                let Some(index) = left.iter().position(|path| head.contains(path)) else {
+                    return absent();
+                };
+                left.remove(index);
+                failure.clone()
+            };
+            let (store, requests) = serve_store(respond).await;
+            let keys = ["a", "b"].map(|key| RecordKey::parse(key).unwrap());
+            let read = store.connect().await.unwrap().read(&keys).await;
+            assert_eq!(read.is_ok(), is_ok, "{failing:?}");
+            assert_eq!(requests.lock().unwrap().len(), sent, "{failing:?}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_response_without_a_date_is_an_error() {
     for date in ["", "Date: yesterday\r\n"] {
