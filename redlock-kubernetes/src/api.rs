@@ -4,7 +4,7 @@ use std::{fs, path::Path, sync::Arc, time::UNIX_EPOCH};
 
 use http_body_util::BodyExt;
 use hyper::{
-    HeaderMap, Method, Request, Response, StatusCode,
+    HeaderMap, Method, Request, Response,
     body::Bytes,
     header::{self, HeaderValue},
 };
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use url::form_urlencoded;
 
 use crate::{
-    errors::{Problem, Status, refused_while_not_ready, root_cause, without_response},
+    errors::{Problem, Status, root_cause, without_response},
     lease::{Lease, LeaseList},
     target::Target,
     tls,
@@ -127,14 +127,8 @@ impl Api {
         body: Option<Value>,
     ) -> Result<Dated<Option<Bytes>>> {
         let url = self.target.leases() + path;
-        let request = || self.request(verb.method.clone(), &url, body.as_ref());
-        let mut response = self.exchange(request()?).await?;
-        if response.status() == StatusCode::FORBIDDEN {
-            // A starting server refuses every request until it has read the Roles, so only the refusal
-            // of a ready server counts. A refused write had no effect, and may be sent again.
-            self.check_ready(verb.name).await?;
-            response = self.exchange(request()?).await?;
-        }
+        let request = self.request(verb.method, &url, body.as_ref())?;
+        let response = self.exchange(request).await?;
         let (head, body) = response.into_parts();
         let value = if head.status.is_success() {
             Some(body)
@@ -148,14 +142,6 @@ impl Api {
         let no_date = || self.error((FailureKind::Protocol, NO_DATE.to_owned()));
         let now = date(&head.headers).ok_or_else(no_date)?;
         Ok(Dated { now, value })
-    }
-
-    async fn check_ready(&self, refused_verb: &str) -> Result<()> {
-        let request = self.request(Method::GET, &self.target.readiness(), None)?;
-        if self.exchange(request).await?.status().is_success() {
-            return Ok(());
-        }
-        Err(self.error(refused_while_not_ready(refused_verb)))
     }
 
     fn request(&self, method: Method, url: &str, body: Option<&Value>) -> Result<Request<String>> {

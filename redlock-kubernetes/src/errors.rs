@@ -43,8 +43,9 @@ impl Status {
         let (kind, reason) = match code {
             // The kubelet can replace the token, and a server without etcd can fail to verify it.
             StatusCode::UNAUTHORIZED => (Rejected, UNKNOWN_ACCOUNT.to_owned()),
+            // The RoleBinding can come after the pod, and a starting server has not read it yet.
             StatusCode::FORBIDDEN if says(&format!("cannot {verb} resource")) => {
-                (Misconfigured, self.missing_permission(verb))
+                (Rejected, self.missing_permission(verb))
             }
             StatusCode::FORBIDDEN if says("is being terminated") => {
                 (Misconfigured, "the namespace is being deleted".to_owned())
@@ -75,15 +76,6 @@ impl Status {
              with all the verbs from the page on Kubernetes in the book"
         )
     }
-}
-
-/// Describes a refusal that may end when the server is ready.
-pub(crate) fn refused_while_not_ready(verb: &str) -> Problem {
-    let reason = format!(
-        "the API server is not ready, and has refused to `{verb}` Leases: if this goes on, check \
-         that the account has the Role `redlocks`"
-    );
-    (FailureKind::Rejected, reason)
 }
 
 /// Describes a request that got no response.

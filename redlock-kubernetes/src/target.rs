@@ -96,11 +96,6 @@ impl Target {
         } = self;
         format!("{server}apis/coordination.k8s.io/v1/namespaces/{namespace}/leases")
     }
-
-    /// The URL that tells whether the server is ready. Every account may read it.
-    pub(crate) fn readiness(&self) -> String {
-        format!("{}readyz", self.server)
-    }
 }
 
 impl Pod {

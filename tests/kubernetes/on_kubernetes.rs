@@ -166,6 +166,22 @@ async fn a_missing_permission_is_named_and_a_leader_needs_only_three() {
 
 #[tokio::test]
 #[ignore = "needs an API server"]
+async fn an_election_waits_for_a_role_that_comes_late() {
+    let server = Kubernetes::shared().unwrap();
+    server.allow_only(&["watch"]).unwrap();
+    let redlock = client(&server, server.namespace());
+    let election = redlock.leader("l");
+    let grant = async {
+        redlock.lock("a").timeout(2_000 * MS).await.unwrap_err();
+        server.allow_only(&["get", "create", "update"]).unwrap();
+        wait_until("there is a leader", async || election.is_leader()).await;
+    };
+    let ended = election.run_with_shutdown(grant, async |term| term.shutdown().await);
+    ended.await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs an API server"]
 async fn problems_of_the_namespace_are_named() {
     let server = Kubernetes::shared().unwrap();
     let admin = server.admin();

@@ -97,7 +97,7 @@ async fn each_failure_has_a_clear_error_without_the_message_of_the_server() {
         ("503 Service Unavailable", Rejected, "has failed"),
         ("422 Unprocessable Entity", Rejected, "admission policies"),
         ("401 Unauthorized", Rejected, "does not accept the login"),
-        ("403 Forbidden", Rejected, "is not ready"),
+        ("403 Forbidden", Rejected, "admission policies"),
         ("404 Not Found", Misconfigured, "the server has no Leases"),
         ("409 Conflict", Rejected, "(409 Conflict)"),
         ("200 OK", Protocol, "contains no Lease"),
@@ -112,21 +112,13 @@ async fn each_failure_has_a_clear_error_without_the_message_of_the_server() {
 }
 
 #[tokio::test]
-async fn only_a_refusal_after_the_start_of_the_server_is_permanent() {
-    let refusal = || response("403 Forbidden", r#"{"message": "cannot get resource"}"#);
-    let ready = || response("200 OK", "ok");
-    let overloaded = response("429 Too Many Requests", "");
-    for (responses, is_permanent) in [
-        (vec![refusal(), response("500 Not Ready", "")], false),
-        (vec![refusal(), ready(), overloaded], false),
-        (vec![refusal(), ready(), refusal()], true),
-    ] {
-        let responses = Mutex::new(responses.into_iter());
-        let (store, _) = serve_store(move |_| responses.lock().unwrap().next().unwrap()).await;
-        let keys = [RecordKey::parse("r").unwrap()];
-        let read = store.connect().await.unwrap().read(&keys).await;
-        assert_eq!(read.unwrap_err().kind().is_permanent(), is_permanent);
-    }
+async fn a_missing_permission_is_an_outage_whose_error_names_the_verb_and_the_role() {
+    let refusal = r#"{"message": "cannot get resource"}"#;
+    let (node, _) = serve(move |_| response("403 Forbidden", refusal)).await;
+    let error = acquire(&node).await;
+    assert!(!error.kind().is_permanent(), "{error}");
+    let advice = "may not `get` Leases in this namespace: bind the Role `redlocks`";
+    assert!(error.to_string().contains(advice), "{error}");
 }
 
 /// The two requests of a read can reach different API servers.

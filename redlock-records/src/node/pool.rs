@@ -207,9 +207,10 @@ impl RecordConnection for Pooled<'_> {
         let open = self.take().await;
         self.open = Some(open.inspect_err(|error| pool.start_pause(error, None))?);
         let result = self.read_within(STEP_TIMEOUT, keys).await;
-        // A store may forbid only some reads, and a permanent error would end the waits for other locks.
         result.inspect_err(|error| {
-            pool.start_pause(error, error.kind().is_permanent().then_some(keys));
+            // A store may forbid only some reads, which must not fail the requests for other locks.
+            let is_refusal = error.kind() == FailureKind::Rejected || error.kind().is_permanent();
+            pool.start_pause(error, is_refusal.then_some(keys));
         })
     }
 
