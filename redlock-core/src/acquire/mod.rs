@@ -31,6 +31,7 @@
 
 mod attempt;
 mod long_wait;
+mod probe;
 mod process_queue;
 mod process_state;
 mod spec;

@@ -10,6 +10,7 @@ use futures::{FutureExt, select_biased};
 
 use super::{
     attempt::{AttemptOptions, attempt},
+    probe::Probe,
     process_state::{ProcessState, WaitReason},
     spec::LockSpec,
     subscriptions::{SubscriptionEvent, Subscriptions},
@@ -17,13 +18,13 @@ use super::{
     waiter::Waiter,
 };
 use crate::{
-    fanout::{Priority, StoredTicket, read_majority},
+    fanout::{Priority, StoredTicket},
     held::Guard,
     node::Capability,
-    outcome::{Action, Error, Report},
-    rules::{AttemptSchedule, BlockedBy, Responses, Starvation, WaitContext, WaitPlan},
+    outcome::{Error, Report},
+    rules::{AttemptSchedule, BlockedBy, Starvation, WaitContext, WaitPlan},
     runtime::locked,
-    types::{KeyState, Moment, NodeResponse, Ticket, Vote},
+    types::{Moment, ResourceSet, Ticket},
 };
 
 /// This process as a waiter at the nodes: its attempts, and the pauses between them.
@@ -135,50 +136,19 @@ impl ProcessWaiter {
         result
     }
 
-    /// Reads the first resource on a majority of the nodes, and returns on how many of them it is
-    /// free. That is 0 if too few answer, because only an attempt shows why.
-    ///
-    /// # Errors
-    ///
-    /// The refusal that an attempt would get, if none of these nodes is free.
+    /// Reads the first resource, and returns [on how many nodes it is free](Probe::free_nodes).
     pub(crate) async fn probe(&mut self) -> Result<usize, Error> {
+        let resource = self.acquisition.spec.resources.first().clone();
+        let probe = self.probe_all((&resource).into()).await;
+        probe.free_nodes(self.acquisition.nodes(), &resource)
+    }
+
+    /// Reads these resources, in place of this waiter's next attempt.
+    pub(crate) async fn probe_all(&mut self, resources: ResourceSet) -> Probe {
         let nodes = self.acquisition.nodes();
-        let resources = &self.acquisition.spec.resources;
         self.attempted_at = nodes.now();
         let priority = mem::replace(&mut self.priority, Priority::NextStep);
-        let Ok(answers) = read_majority(nodes, resources.first().into(), priority).await else {
-            return Ok(0);
-        };
-        let keys = answers
-            .iter()
-            .filter_map(|(node, keys)| Some((node, keys.first()?)));
-        let mut responses = Responses::new(nodes.quorum);
-        let mut free = 0;
-        for (node, key) in keys.clone() {
-            let refusal = match key {
-                KeyState::Held { token, remaining } => {
-                    Vote::held_by(token.fingerprint(), *remaining)
-                }
-                KeyState::Reserved(ticket) => {
-                    Vote::held_by(ticket.fingerprint(), Some(ticket.reservation()))
-                }
-                KeyState::Free => {
-                    free += 1;
-                    continue;
-                }
-            };
-            responses.record(*node, NodeResponse::Vote(refusal));
-        }
-        if free > 0 {
-            return Ok(free);
-        }
-        let holder = BlockedBy::of(&responses).holder();
-        let mut report = Report::new(&nodes.labels, Action::Acquire, resources, responses);
-        report.holder = keys.clone().find_map(|(_, key)| match key {
-            KeyState::Held { token, .. } if holder.is_some() => Some(nodes.holder(token)),
-            _ => None,
-        });
-        Err(Error::Contended(Box::new(report)))
+        Probe::send(nodes, resources, priority).await
     }
 
     /// Waits after an attempt or a probe that was refused, until the next one is due.
