@@ -57,6 +57,20 @@ fn writers_are_alone_in_short_runs() {
 }
 
 #[test]
+fn permits_work_on_nodes_that_cannot_notify() {
+    for shared in [Shared::Semaphore, Shared::RwLock] {
+        let scenario = Scenario {
+            workload: |recorder, votes| run(recorder, shared, Length::Long, votes),
+            faults: Votes::WithoutNotifications,
+            checks: Checks::All,
+        };
+        scenario
+            .run(seed_count(500, 5_000))
+            .expect_events(&EXPECTED_EVENTS);
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn votes_for_different_permits_cause_surplus_holders() {
     let scenario = Scenario {

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Mutex};
 
-use redlock_core::{LockNode, NodeError, Operation, Part, Reply, Request, Resource, Token, Vote};
+use redlock_core::{
+    Capability, LockNode, NodeError, NodeInfo, Operation, Part, Reply, Request, Resource, Token,
+    Vote,
+};
 use redlock_testkit::SimLink;
 
 use crate::harness::Interceptor;
@@ -12,6 +15,8 @@ use crate::harness::Interceptor;
 pub(crate) enum Votes {
     /// Nodes vote for the permit that was requested.
     ForOnePermit,
+    /// The same, on nodes that cannot notify.
+    WithoutNotifications,
     /// Nodes vote for any free permit, so clients add up votes for different permits. Some
     /// libraries have this bug.
     ForAnyPermit,
@@ -36,13 +41,20 @@ impl PermitVoting {
 }
 
 impl Interceptor for PermitVoting {
+    fn info(&self, link: &SimLink) -> NodeInfo {
+        match self.votes {
+            Votes::WithoutNotifications => link.info().without(Capability::Notifications),
+            Votes::ForOnePermit | Votes::ForAnyPermit => link.info(),
+        }
+    }
+
     async fn call(&self, link: &SimLink, request: &Request) -> Result<Reply, NodeError> {
         let request_for = |permit: Resource| {
             let mut request = request.clone();
             request.resources = permit.into();
             request
         };
-        if self.votes == Votes::ForOnePermit || !request.resource().as_str().contains("permit:") {
+        if self.votes != Votes::ForAnyPermit || !request.resource().as_str().contains("permit:") {
             return link.call(request).await;
         }
         if let Operation::Acquire { .. } = request.operation {

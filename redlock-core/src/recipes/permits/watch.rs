@@ -2,16 +2,18 @@
 
 use std::{cmp::Reverse, sync::Arc};
 
-use futures::{
-    FutureExt, StreamExt,
-    future::{BoxFuture, pending},
-    stream::FuturesUnordered,
-};
+use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 
-use super::{callers::Callers, read_permits, request::Request};
+use super::{
+    callers::Callers,
+    read_permits,
+    request::Request,
+    taken::{FreePermit, TakenPermits},
+};
 use crate::{
     acquire::{ProcessWaiter, Waiter},
     held::Guard,
+    node::Capability,
     outcome::Error,
 };
 
@@ -20,9 +22,8 @@ use crate::{
 /// Watching only reads. So a process takes no more permits than its callers need.
 pub(super) struct Watch {
     callers: Arc<Callers>,
-    /// The permits that look free, each with the number of nodes on which it does.
-    free: Vec<(usize, ProcessWaiter)>,
-    taken: FuturesUnordered<BoxFuture<'static, (usize, ProcessWaiter)>>,
+    free: Vec<FreePermit>,
+    taken: TakenPermits,
 }
 
 /// A request whose attempt has failed, and not because of another holder.
@@ -31,11 +32,13 @@ pub(super) struct FailedRequest(pub(super) Arc<Request>, pub(super) Error);
 impl Watch {
     /// Watches all permits of this request.
     pub(super) fn all(callers: &Arc<Callers>, request: &Request) -> Self {
-        let watch = Self::with_free(callers, Vec::new());
+        let mut watch = Self::with_free(callers, Vec::new());
+        let mut nodes = request.call.nodes().iter();
+        if !nodes.any(|node| node.info().supports(Capability::Notifications)) {
+            watch.taken = TakenPermits::polled(callers, request.names.permits.len());
+        }
         for permit in request.names.shuffled(&request.call.next_step()) {
-            watch
-                .taken
-                .push(until_unused_and_free(Arc::clone(callers), permit).boxed());
+            watch.taken.add(until_unused(permit));
         }
         watch
     }
@@ -64,11 +67,11 @@ impl Watch {
         Self::with_free(callers, permits.into_iter().filter_map(if_free).collect())
     }
 
-    fn with_free(callers: &Arc<Callers>, free: Vec<(usize, ProcessWaiter)>) -> Self {
+    fn with_free(callers: &Arc<Callers>, free: Vec<FreePermit>) -> Self {
         Self {
             callers: Arc::clone(callers),
             free,
-            taken: FuturesUnordered::new(),
+            taken: TakenPermits::notified(callers),
         }
     }
 
@@ -87,13 +90,10 @@ impl Watch {
     ///
     /// No permit is lost.
     pub(super) async fn any_free(&mut self) {
-        while self.free.is_empty() {
-            match self.taken.next().await {
-                Some(permit) => self.free.push(permit),
-                None => pending().await,
-            }
+        if self.free.is_empty() {
+            self.free.push(self.taken.next_free().await);
         }
-        while let Some(Some(permit)) = self.taken.next().now_or_never() {
+        while let Some(permit) = self.taken.next_free().now_or_never() {
             self.free.push(permit);
         }
     }
@@ -106,25 +106,27 @@ impl Watch {
     ) -> Result<(), FailedRequest> {
         self.free.sort_by_key(|(nodes, _)| Reverse(*nodes));
         let permits = self.free.drain(..requests.len().min(self.free.len()));
-        let attempt = |((_, mut permit), request): ((usize, ProcessWaiter), Arc<Request>)| async move {
+        let attempt = |((_, mut permit), request): (FreePermit, Arc<Request>)| async move {
             permit.work_for(&request.call);
             let result = permit.attempt().await;
             (permit, request, result)
         };
         let mut attempts: FuturesUnordered<_> = permits.zip(requests).map(attempt).collect();
         let mut outcome = Ok(());
-        while let Some((permit, request, result)) = attempts.next().await {
-            let callers = Arc::clone(&self.callers);
+        while let Some((mut permit, request, result)) = attempts.next().await {
             match result {
                 Ok(guard) => {
                     granted(&request, guard);
-                    self.taken.push(
-                        until_unused_and_free(callers, permit.acquisition().next_step()).boxed(),
-                    );
+                    self.taken
+                        .add(until_unused(permit.acquisition().next_step()));
                 }
                 Err(refusal) if refusal.is_contended() => {
-                    self.taken
-                        .push(until_free(callers, permit, Some(refusal)).boxed());
+                    let callers = Arc::clone(&self.callers);
+                    self.taken.add(async move {
+                        callers.refused(&refusal);
+                        permit.pause(&refusal).await;
+                        permit
+                    });
                 }
                 Err(error) => outcome = outcome.and(Err(FailedRequest(request, error))),
             }
@@ -133,29 +135,12 @@ impl Watch {
     }
 }
 
-/// Waits until no task of this process has the permit, and it looks free.
-async fn until_unused_and_free(callers: Arc<Callers>, permit: Waiter) -> (usize, ProcessWaiter) {
+/// Waits until no task of this process has the permit.
+async fn until_unused(permit: Waiter) -> ProcessWaiter {
     loop {
         // An error is the outage that another task has met. Our own attempt will report it.
         if let Ok(permit) = permit.first_in_process().await {
-            return until_free(callers, permit, None).await;
-        }
-    }
-}
-
-async fn until_free(
-    callers: Arc<Callers>,
-    mut permit: ProcessWaiter,
-    mut refusal: Option<Error>,
-) -> (usize, ProcessWaiter) {
-    loop {
-        if let Some(refusal) = &refusal {
-            callers.refused(refusal);
-            permit.pause(refusal).await;
-        }
-        match permit.probe().await {
-            Ok(nodes) => return (nodes, permit),
-            Err(error) => refusal = Some(error),
+            return permit;
         }
     }
 }

@@ -1,0 +1,117 @@
+//! Waiters for permits on nodes that cannot notify.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use redlock_core::{LockNode, NodeError, NodeInfo, Redlock, Renewal, Reply, Request};
+use redlock_testkit::SimLink;
+
+use crate::harness::{Fleet, Intercepted, Interceptor, Log, MS, SECOND, WithoutNotifications};
+
+#[test]
+fn a_waiter_reads_all_permits_with_one_request_also_after_a_stall() {
+    for is_reader in [true, false] {
+        let fleet = Fleet::new(1, MS);
+        let holder = fleet.process();
+        let _writer = fleet.sim.block_on(holder.rw_lock("r").write()).unwrap();
+        let permits = holder.semaphore("s", 64);
+        let _permits = fleet.sim.block_on(permits.acquire_many(64)).unwrap();
+
+        let (waiter, reads) = counting(&fleet);
+        fleet.spawn(async move {
+            let result = if is_reader {
+                waiter.rw_lock("r").read().await
+            } else {
+                waiter.semaphore("s", 64).acquire().await
+            };
+            panic!("the wait has ended: {result:?}");
+        });
+        for _ in 0..2 {
+            fleet.sim.advance(5 * SECOND);
+            reads.take();
+            fleet.sim.advance(10 * SECOND);
+            // Each pause takes half a second to a second.
+            assert!((9..=21).contains(&reads.len()), "{} reads", reads.len());
+            fleet.nodes()[0].hang();
+            fleet.sim.advance(3 * SECOND);
+            fleet.nodes()[0].resume();
+        }
+    }
+}
+
+#[test]
+fn any_released_permit_is_taken_within_one_pause() {
+    let mut times = Vec::new();
+    for seed in 0..40 {
+        let fleet = Fleet::with_seed(seed, 3, MS);
+        let held = fleet.process().semaphore("s", 8);
+        let mut permits = fleet.sim.block_on(held.acquire_many(8)).unwrap();
+        let semaphore = fleet.polling().build().unwrap().semaphore("s", 8);
+        let mut waiter = semaphore.acquire().boxed();
+        fleet.poll_for(fleet.sim.random().between(MS, 5 * SECOND), &mut waiter);
+        drop(permits.remove(seed as usize % 8));
+        times.push(fleet.time(waiter.map(|permit| drop(permit.unwrap()))));
+    }
+    let longest = *times.iter().max().unwrap();
+    let mean = times.iter().sum::<Duration>() / 40;
+    println!("a permit was unused for {mean:?} on average, and at most for {longest:?}");
+    assert!(longest < SECOND + 20 * MS);
+}
+
+#[test]
+fn a_permit_that_expires_or_that_this_process_releases_is_taken_at_once() {
+    for (seed, is_own) in (0..8).zip([true, false].into_iter().cycle()) {
+        let fleet = Fleet::with_seed(seed, 3, MS);
+        let other = fleet.process().semaphore("s", 8);
+        let _held = fleet.sim.block_on(other.acquire_many(7)).unwrap();
+        let semaphore = fleet.polling().build().unwrap().semaphore("s", 8);
+        let expiring = other.configure_lock(|lock| lock.ttl(5 * SECOND).renewal(Renewal::off()));
+        let holder = if is_own { &semaphore } else { &expiring };
+        let last = fleet.sim.block_on(holder.acquire()).unwrap();
+        let mut waiter = semaphore.acquire().boxed();
+        fleet.poll_for(4_900 * MS, &mut waiter);
+        if is_own {
+            drop(last);
+        } else {
+            drop(last.into_lease());
+        }
+        let took = fleet.time(waiter.map(|permit| drop(permit.unwrap())));
+        assert!(took < 120 * MS, "seed {seed}: {took:?}");
+    }
+}
+
+#[test]
+fn a_timeout_names_a_holder() {
+    let fleet = Fleet::new(3, MS);
+    let holder = fleet.polling().owner("web-3").build().unwrap();
+    let _writer = fleet.sim.block_on(holder.rw_lock("r").write()).unwrap();
+    let waiter = fleet.polling().timeout(3 * SECOND).build().unwrap();
+    let error = fleet.sim.block_on(waiter.rw_lock("r").read()).unwrap_err();
+    assert!(error.to_string().contains("web-3"), "{error}");
+}
+
+/// A process without notifications, and a log of its reads.
+fn counting(fleet: &Fleet) -> (Redlock, Log<()>) {
+    let reads = Log::default();
+    let links = fleet.cluster.links().into_iter().map(|link| Intercepted {
+        link,
+        interceptor: CountReads(reads.clone()),
+    });
+    (fleet.builder_on(links).build().unwrap(), reads)
+}
+
+struct CountReads(Log<()>);
+
+impl Interceptor for CountReads {
+    async fn call(&self, link: &SimLink, request: &Request) -> Result<Reply, NodeError> {
+        link.call(request).await
+    }
+
+    fn before_read(&self) {
+        self.0.add(());
+    }
+
+    fn info(&self, link: &SimLink) -> NodeInfo {
+        WithoutNotifications.info(link)
+    }
+}
