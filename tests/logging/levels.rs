@@ -220,6 +220,35 @@ fn a_holder_reports_a_node_that_answers_but_stores_no_key() {
 }
 
 #[test]
+fn a_node_whose_writes_fail_or_are_too_slow_is_not_back_after_a_read() {
+    let failure = Fault::Fail {
+        kind: FailureKind::Rejected,
+        delivery: Delivery::Unknown,
+    };
+    for fault in [failure, Fault::DelayRequest(Duration::from_secs(3))] {
+        let lines = log(LevelFilter::INFO, async |nodes, _| {
+            let node = FaultyNode::new(nodes[0].clone(), Arc::new(TokioRuntime::new()));
+            let start = tokio::time::Instant::now();
+            node.rule(move |kind, _| match (kind, start.elapsed().as_secs()) {
+                (RequestKind::Acquire | RequestKind::Release, ..200) => fault,
+                _ => Fault::None,
+            });
+            let builder = Redlock::builder().node(node).random(SimRandom::new(1));
+            let redlock = builder.build().unwrap();
+            let leadership = redlock.leader("l").spawn();
+            while leadership.term().is_none() {
+                redlock.inspect("l").await.unwrap();
+                sleep(Duration::from_secs(1)).await;
+            }
+        });
+        assert_eq!(count(&lines, "WARN"), 2, "{lines:#?}");
+        assert!(lines[0].starts_with(FAILING), "{lines:#?}");
+        let back = "WARN message=node-1 is back after 3 minutes";
+        assert!(lines[1].starts_with(back), "{lines:#?}");
+    }
+}
+
+#[test]
 fn an_election_reports_failing_acquires_although_other_requests_are_answered() {
     let lines = log(LevelFilter::INFO, async |nodes, _| {
         let full = FaultyNode::new(nodes[0].clone(), Arc::new(TokioRuntime::new()));

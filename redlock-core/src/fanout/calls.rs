@@ -243,7 +243,7 @@ impl Fanout {
         self.released.insert(node);
         self.calls.with_dependent_mut(|sender, calls| {
             let call = sender.release(node, release, expired_at).boxed();
-            calls.push((node, Purpose::Other, Some(call)));
+            calls.push((node, Purpose::Write, Some(call)));
         });
     }
 }
@@ -252,6 +252,7 @@ impl Stream for Fanout {
     type Item = NodeResult;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<NodeResult>> {
+        let is_late = self.has_timed_out;
         let answer = self.calls.with_dependent_mut(|sender, calls| {
             for (index, (node, purpose, call)) in calls.iter_mut().enumerate() {
                 let node = *node;
@@ -271,7 +272,12 @@ impl Stream for Fanout {
                 // A node that stores no keys still answers each renewal that it lacks the key.
                 if !matches!(&result, Ok(reply) if reply.vote == Vote::not_held()) {
                     let error = result.as_ref().err();
-                    sender.nodes.record_health(node, *purpose, error);
+                    // An answer after the timeout shows only that the node can be reached.
+                    let purpose = match error {
+                        None if is_late => Purpose::Read,
+                        _ => *purpose,
+                    };
+                    sender.nodes.record_health(node, purpose, error);
                 }
                 calls.remove(index);
                 return Some(NodeResult { node, result });
@@ -356,7 +362,7 @@ impl Sender {
         loop {
             let result = self.send(node, release).await;
             let Err(error) = &result else { return result };
-            nodes.record_health(node, Purpose::Other, Some(error));
+            nodes.record_health(node, Purpose::Write, Some(error));
             let failed = NodeResponse::Failed(error.failure());
             let now = nodes.now();
             let soon = now.after(nodes.rtt.reservation());

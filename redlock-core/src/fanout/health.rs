@@ -1,6 +1,6 @@
 //! Reports once that a node keeps failing, and once that it is back.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use super::nodes::Nodes;
 use crate::{
@@ -13,11 +13,8 @@ use crate::{
 /// The recent failures of one node. They decide only what is reported.
 #[derive(Default)]
 pub(super) struct Health {
-    /// The first failure since the last answer.
-    failing_since: Option<Moment>,
-    /// The start of a failure in which the node has rejected acquires. Only an answered acquire
-    /// ends it, because a node that rejects writes still answers other requests.
-    acquires_failing_since: Option<Moment>,
+    /// When the failures began that only an answer to such a request, or to a later kind, can end.
+    failing_since: BTreeMap<Purpose, Moment>,
     /// The latest error since then, unless only timeouts have followed one that says more.
     cause: Option<NodeError>,
     is_reported: bool,
@@ -25,18 +22,42 @@ pub(super) struct Health {
 }
 
 /// What a request is for, as far as that matters for the health of a node.
-#[derive(Clone, Copy, PartialEq)]
+///
+/// An answer shows that requests of its own kind work, and those of the earlier kinds. It says
+/// nothing about later kinds: a node whose writes hang still answers reads, and one that is out of
+/// memory still renews locks.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Purpose {
+    Read,
+    Write,
     Acquire,
-    Other,
 }
 
 impl Purpose {
     pub(super) const fn of(operation: Operation) -> Self {
         match operation {
             Operation::Acquire { .. } => Self::Acquire,
-            _ => Self::Other,
+            _ => Self::Write,
         }
+    }
+
+    /// The kind of request that must work again, after one of this kind has failed with `error`.
+    fn affected_by(self, error: &NodeError) -> Self {
+        if error.kind() == FailureKind::Unreachable {
+            Self::Read
+        } else if error.delivery() == Delivery::Refused {
+            self
+        } else {
+            self.min(Self::Write)
+        }
+    }
+}
+
+impl Health {
+    /// The start of the failures that an answer to such a request would end.
+    fn since(&self, purpose: Purpose) -> Option<Moment> {
+        let failures = self.failing_since.range(..=purpose);
+        failures.map(|(_, since)| *since).min()
     }
 }
 
@@ -54,10 +75,9 @@ impl Nodes {
         let now = self.now();
         let mut all = locked(&self.warned.health);
         let health = all.entry(index).or_default();
-        let mut since = *health.failing_since.get_or_insert(now);
-        if purpose == Purpose::Acquire && error.delivery() == Delivery::Refused {
-            since = *health.acquires_failing_since.get_or_insert(since);
-        }
+        let affected = purpose.affected_by(error);
+        let since = health.since(affected).unwrap_or(now);
+        health.failing_since.insert(affected, since);
         let time = now.since(since);
         if time.is_zero() || error.kind() != FailureKind::TimedOut {
             health.cause = Some(error.clone());
@@ -82,11 +102,12 @@ impl Nodes {
         let Some(health) = all.get_mut(&index) else {
             return;
         };
-        let since = health.failing_since.take();
-        if purpose != Purpose::Acquire && health.acquires_failing_since.is_some() {
-            return;
-        }
-        if let Some(since) = health.acquires_failing_since.take().or(since)
+        let since = health.since(purpose);
+        health
+            .failing_since
+            .retain(|affected, _| *affected > purpose);
+        if let Some(since) = since
+            && health.failing_since.is_empty()
             && health.is_reported
         {
             health.is_reported = false;

@@ -187,7 +187,7 @@ impl Nodes {
             answer = catch_panic(label, answer).fuse() => answer,
             () = time_limit.fuse() => Err(NodeError::timed_out(Arc::clone(label), timeout)),
         };
-        self.record_health(index, Purpose::Other, answer.as_ref().err());
+        self.record_health(index, Purpose::Read, answer.as_ref().err());
         if let Err(error) = &answer {
             self.report_failure(resources, error);
         }
