@@ -20,7 +20,7 @@ use tokio::task::yield_now;
 
 use self::{
     notices::Notices,
-    process_group::{Exit, ProcessGroup, STOP_SIGNALS},
+    process_group::{Exit, ProcessGroup, STOP_SIGNALS, reap_children},
 };
 use crate::{
     args::{Common, Run},
@@ -239,8 +239,9 @@ impl RunCommand<'_> {
         // Moves this process back to the foreground of the terminal.
         drop(group);
         if let (Some(signal), ExitCode::DONE) = (self.stop_signal, ended.exit_code) {
+            let consequence = mark.map_or("", |_| ", so it counts as done");
             self.notices.print(format_args!(
-                "the command exited with 0 after signal {signal}, so it counts as done"
+                "the command exited with 0 after signal {signal}{consequence}"
             ));
         }
         Ok((guard, ended))
@@ -279,12 +280,13 @@ impl RunCommand<'_> {
         }
     }
 
-    /// Awaits `wait`, unless a signal to stop comes first.
+    /// Awaits `wait`, unless a signal to stop comes first. The command must not have started yet.
     async fn unless_stopped<T>(&mut self, wait: impl Future<Output = T>) -> Result<T, Outcome> {
         tokio::select! {
             biased;
             signal = next_termination(&mut self.signals) => Err(Outcome::interrupted(signal)),
             output = wait => Ok(output),
+            never = reap_children() => match never {},
         }
     }
 

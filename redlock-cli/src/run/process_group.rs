@@ -1,6 +1,7 @@
 //! The command of `run`, and its child processes: [`ProcessGroup`].
 
 use std::{
+    convert::Infallible,
     ffi::OsStr,
     io,
     os::unix::{ffi::OsStrExt, process::CommandExt},
@@ -17,13 +18,13 @@ use rustix::process::{WaitId, WaitIdOptions, WaitIdStatus, waitid};
 use rustix::{
     io::Errno,
     process::{
-        Pid, Signal, WaitOptions, getpgrp, getsid, kill_current_process_group, kill_process_group,
-        test_kill_process_group, wait, waitpid,
+        Pid, Signal, WaitOptions, getpgrp, getpid, getsid, kill_current_process_group,
+        kill_process_group, test_kill_process_group, wait, waitpid,
     },
 };
 use tokio::{
     signal::unix::{self, SignalKind},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 #[cfg(target_os = "linux")]
@@ -84,7 +85,7 @@ impl ProcessGroup {
         // Adopt orphaned descendants in order to find and to reap them. Otherwise, their zombies
         // could make the group appear to be running.
         #[cfg(target_os = "linux")]
-        rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
+        rustix::process::set_child_subreaper(Some(getpid()))?;
         let (program, rest) = args
             .command
             .split_first()
@@ -220,7 +221,11 @@ impl ProcessGroup {
         let watchdog = match Watchdog::start() {
             Ok(watchdog) => Some(watchdog),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                notices.print("without /bin/sh, the command keeps running if redlock is killed");
+                // When process 1 of a container ends, the kernel kills all others.
+                if !getpid().is_init() {
+                    let risk = "without /bin/sh, the command keeps running if redlock is killed";
+                    notices.print(risk);
+                }
                 None
             }
             Err(error) => return Err(error),
@@ -388,6 +393,17 @@ impl Drop for ProcessGroup {
         // End the watchdog first: once the command is reaped, another group may get its id.
         self.watchdog = None;
         let _ = waitpid(Some(self.id), WaitOptions::NOHANG);
+    }
+}
+
+/// Reaps all children that end, until it is dropped. It would also take the exit status of a command.
+///
+/// Process 1 of a container has children before it starts any: it adopts the orphans of probes, and
+/// of `kubectl exec`.
+pub(super) async fn reap_children() -> Infallible {
+    loop {
+        while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
+        sleep(REAP_INTERVAL).await;
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::{
     io::{PipeWriter, pipe},
+    path::Path,
+    process::Command,
     time::Duration,
 };
 
@@ -51,6 +53,40 @@ fn the_end_of_the_log_is_written_after_an_earlier_sighup() {
     drop(input);
     assert_eq!(running.next_line(), "last line");
     assert_eq!(running.wait().0, Some(0));
+}
+
+#[test]
+fn only_a_scheduled_job_counts_as_done_after_a_signal() {
+    let cli = TestCli::start();
+    let script = "trap 'exit 0' TERM; echo ready; while :; do sleep 0.01; done";
+    for (option, is_job) in [("--wait=1m", false), ("--once-per=1h", true)] {
+        let mut command = cli.command(&["run", "a", option, "--", "sh", "-c", script]);
+        let mut running = RunningCommand::start(&mut command);
+        assert_eq!(running.next_line(), "ready");
+        running.signal(Signal::TERM);
+        let (code, stderr) = running.wait();
+        assert_eq!(code, Some(0), "{stderr}");
+        assert_eq!(stderr.contains("counts as done"), is_job, "{stderr}");
+    }
+}
+
+/// A child from before `exec` stands in for an orphan that process 1 has adopted.
+#[test]
+fn children_are_reaped_during_the_wait_for_the_lock() {
+    let cli = TestCli::start();
+    cli.lock("a", "10m");
+    let script = r#"
+        until grep -qx redlock /proc/$$/comm; do sleep 0.01; done &
+        echo $!
+        exec "$0" run a --wait 10m -- true"#;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script, env!("CARGO_BIN_EXE_redlock")]);
+    shell.env("REDLOCK_NODES", cli.servers.urls().join(" "));
+    let mut running = RunningCommand::start(&mut shell);
+    let child = Path::new("/proc").join(running.next_line());
+    wait_until("the child is reaped", || !child.exists());
+    running.signal(Signal::TERM);
+    assert_eq!(running.wait().0, Some(128 + 15));
 }
 
 /// systemd sends both signals with `SendSIGHUP=yes`.
