@@ -19,9 +19,10 @@ impl Redlock {
     /// let leadership = redlock.leader("scheduler").spawn()?;
     /// loop {
     ///     // Asks before each step, because nothing else stops this thread.
-    ///     if let Some(term) = leadership.elected(Duration::from_secs(1))? {
+    ///     if let Some(term) = leadership.term() {
     ///         schedule(term.fence());
     ///     }
+    ///     std::thread::sleep(Duration::from_secs(1));
     /// }
     /// # }
     /// ```
@@ -105,6 +106,15 @@ impl Leadership {
         let elected = async { timeout(limit, self.0.leadership.elected()).await.ok() };
         let term = self.0.bridge.wait(elected)?.transpose()?;
         Ok(term.map(|term| self.wrap(term)))
+    }
+
+    /// Ends this term, if it is still the current one. This does not wait:
+    /// [`Leadership::step_down`](crate::recipes::Leadership::step_down).
+    pub fn step_down(&self, term: &Term) {
+        // After a fork, the election belongs to the parent process.
+        if !self.0.bridge.is_forked() {
+            self.0.leadership.step_down(term);
+        }
     }
 
     /// Leaves the election, and waits for the release:

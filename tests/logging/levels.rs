@@ -142,6 +142,24 @@ fn an_election_that_ends_with_an_error_is_one_warning() {
 }
 
 #[test]
+fn a_spawned_election_logs_a_lasting_mistake_but_not_each_try() {
+    let lines = log(LevelFilter::INFO, async |nodes, _| {
+        let node = FaultyNode::new(nodes[0].clone(), Arc::new(TokioRuntime::new()));
+        node.rule(|_, _| Fault::Fail {
+            kind: FailureKind::Misconfigured,
+            delivery: Delivery::NotSent,
+        });
+        let builder = Redlock::builder().node(node).random(SimRandom::new(1));
+        let _leadership = builder.build().unwrap().leader("l").spawn();
+        sleep(30 * TTL).await;
+    });
+    assert_eq!(lines.len(), 2, "{lines:#?}");
+    let start = "WARN message=this process cannot join an election, and keeps trying error=";
+    assert!(lines[0].starts_with(start), "{lines:#?}");
+    assert!(lines[1].starts_with(FAILING), "{lines:#?}");
+}
+
+#[test]
 fn an_election_logs_an_outage_once_for_each_node_and_then_its_term() {
     let lines = log(LevelFilter::INFO, async |nodes, redlock| {
         nodes.iter().for_each(MemoryNode::crash);

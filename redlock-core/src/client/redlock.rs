@@ -183,7 +183,8 @@ impl Redlock {
     }
 
     /// Waits for the releases and clean-ups that are running in the background, at most for
-    /// `limit`. Returns whether all of them have ended.
+    /// `limit`. Returns whether all of them have ended. That includes those of dropped guards, and of
+    /// dropped [handles of elections](crate::Leadership).
     ///
     /// Healthy nodes need a round trip. These take longer, and usually use up the limit:
     ///

@@ -2,13 +2,19 @@
 
 use std::{
     mem,
+    pin::pin,
     sync::{Arc, Mutex},
 };
 
-use futures::{FutureExt, channel::oneshot};
+use futures::{
+    FutureExt,
+    channel::oneshot,
+    future::{Shared, select},
+};
 
-use super::leader::{Election, Term};
+use super::leader::{Election, Term, log_error, log_exit};
 use crate::{
+    fanout::Nodes,
     outcome::Error,
     runtime::{DropSignal, NoRuntime, locked},
 };
@@ -25,27 +31,25 @@ impl Election {
         let (leave, has_left) = oneshot::channel::<()>();
         let (running, ended) = oneshot::channel::<()>();
 
-        let of_body = Arc::clone(&status);
-        let election = self.run_with_shutdown(has_left, move |term: Term| async move {
-            of_body.publish(Ok(Some(term.clone())));
-            term.shutdown().await;
-        });
+        let election = take_part(self.clone(), Arc::clone(&status), has_left.shared());
         // The guard also publishes its error if the runtime drops the task, or never starts it.
         let of_task = Arc::clone(&status);
         let mut why_ended = scopeguard::guard(Error::from(NoRuntime), move |error| {
-            of_task.publish(Err(error));
+            of_task.publish(Phase::Ended(error));
             drop(running);
         });
         let task = async move {
             if let Err(error) = election.await {
+                log_exit(&error);
                 *why_ended = error;
             }
         };
-        let _ = self.runtime().spawn(task.boxed());
+        let _ = self.nodes().runtime.spawn(task.boxed());
         Leadership {
             status,
-            leave,
-            ended,
+            _leave: leave,
+            ended: ended.shared(),
+            nodes: Arc::clone(self.nodes()),
         }
     }
 }
@@ -53,55 +57,58 @@ impl Election {
 /// A handle to an election that runs in the background. Created by [`Election::spawn`].
 ///
 /// ```
-/// # use redlock_core::{Error, Fence, Redlock};
-/// # async fn schedule_for_ever(_: Fence) {}
-/// async fn scheduler(redlock: Redlock) -> Result<(), Error> {
-///     let leadership = redlock.leader("scheduler").spawn();
+/// # use std::time::Duration;
+/// # use redlock_core::{Fence, Leadership};
+/// # async fn send_batch(_: Fence) {}
+/// async fn send_mail(leadership: &Leadership) {
 ///     loop {
-///         let term = leadership.elected().await?;
+///         tokio::time::sleep(Duration::from_secs(1)).await;
+///         let Some(term) = leadership.term() else { continue };
 ///         let loss = term.loss();
 ///         tokio::select! {
 ///             biased; // takes no further step after the loss
 ///             _ = loss.lost() => println!("no longer the leader"),
-///             () = schedule_for_ever(term.fence()) => {}
+///             () = send_batch(term.fence()) => {}
 ///         }
 ///     }
 /// }
 /// ```
 ///
-/// The process takes part until the handle is dropped or [resigns](Self::resign), also during
-/// outages. After a lost term, it takes part again a second later.
+/// The process takes part until the handle is dropped or [resigns](Self::resign). No error of the
+/// nodes ends the election, not even a wrong password. After each term, the process takes part
+/// again a second later. To share the handle, put it into an `Arc`.
 ///
 /// # Nothing stops your work
 ///
-/// The handle only reports whether this process leads. So follow these rules:
+/// The handle only reports whether this process leads:
 ///
-/// * Let the work own the handle. Dropping it ends the term at once, also if it was a temporary, as
-///   in `election.spawn().elected().await`.
-/// * Stop the work when [`Term::loss`] reports the end of the term. Do not copy the leadership into
-///   a flag of your own, which could stay set: call [`term`](Self::term) each time.
-/// * End the work before you resign, because the next leader starts at once.
-/// * If the storage rejects the [fencing token](Term::fence), resign and spawn again. The term may
-///   still be valid, but only a new one has a larger token.
-/// * If a task that does the work panics or hangs, this process still leads. Let that task own the
-///   handle, so that a panic drops it. Against a hang, set a
-///   [`progress_timeout`](Election::progress_timeout).
+/// * Stop the work when [`Term::loss`] reports the end of the term.
+/// * End the work before you drop the handle, and before `main` returns, because the next leader
+///   starts at once. Unlike a guard, a handle does not keep its lock while the runtime shuts down.
+///
+/// If the work can panic or hang while the handle lives on, set a
+/// [`progress_timeout`](Election::progress_timeout).
 #[derive(derive_more::Debug)]
 #[debug("Leadership {{ term: {:?}, .. }}", self.term())]
 #[must_use = "dropping the handle leaves the election, and ends its term at once"]
 pub struct Leadership {
     status: Arc<Status>,
     /// Dropping this leaves the election.
-    leave: oneshot::Sender<()>,
+    _leave: oneshot::Sender<()>,
     /// Resolves when the task has ended.
-    ended: oneshot::Receiver<()>,
+    ended: Shared<oneshot::Receiver<()>>,
+    nodes: Arc<Nodes>,
 }
 
 impl Leadership {
     /// The current term, if this process leads. This sends no request.
+    ///
+    /// Call it each time, instead of keeping a flag that could stay set after a loss.
     pub fn term(&self) -> Option<Term> {
-        let latest = locked(&self.status.0).latest.clone();
-        latest.ok()?.filter(is_current)
+        match &locked(&self.status.0).phase {
+            Phase::Elected(term) if term.loss().is_valid() => Some(term.clone()),
+            _ => None,
+        }
     }
 
     /// Waits until this process leads, and returns the term. If it already leads, this returns at
@@ -109,33 +116,104 @@ impl Leadership {
     ///
     /// # Errors
     ///
-    /// The error that has ended the election, as for [`Election::run`]: invalid settings, or nodes
-    /// that are unusable before the first term, for example because of a wrong password.
-    /// [`Error::NoRuntime`] if there was no runtime for the election's task, or if it has shut down.
-    /// All later calls return the same error.
+    /// [`Error::Unavailable`] if the nodes are unusable before the first term, for example because
+    /// of a wrong password. A program can use that to fail at its start. But the election goes on:
+    /// the next call waits for the next try, a second later, and can succeed.
+    ///
+    /// Only these errors end the election. All later calls return them at once:
+    ///
+    /// * [`Error::Config`] for invalid settings.
+    /// * [`Error::NoRuntime`] if there was no runtime for the election's task, or if it has shut down.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future changes nothing. The process still takes part, and may become the leader.
     pub async fn elected(&self) -> Result<Term, Error> {
+        let mut has_waited = false;
         loop {
-            let (latest, changed) = self.status.watch();
-            if let Some(term) = latest?.filter(is_current) {
-                return Ok(term);
-            }
+            let changed = {
+                let mut state = locked(&self.status.0);
+                match &mut state.phase {
+                    Phase::Elected(term) if term.loss().is_valid() => return Ok(term.clone()),
+                    Phase::Failed { error, is_new } if *is_new || has_waited => {
+                        *is_new = false;
+                        return Err(error.clone());
+                    }
+                    Phase::Ended(error) => return Err(error.clone()),
+                    _ => state.changed.subscribe(),
+                }
+            };
             let _ = changed.await;
+            has_waited = true;
+        }
+    }
+
+    /// Ends this term, if it is still the current one. The process takes part again a second later.
+    ///
+    /// Call it if the storage rejects the [fencing token](Term::fence), because only a new term has a
+    /// larger one.
+    ///
+    /// [`term`](Self::term) returns `None` at once. The election's task then reports the end to
+    /// [`Term::loss`], and releases the lock, so another process can lead a moment later.
+    pub fn step_down(&self, term: &Term) {
+        let mut state = locked(&self.status.0);
+        if matches!(&state.phase, Phase::Elected(current) if current.is_same_as(term)) {
+            let previous = mem::take(&mut *state);
+            drop(state);
+            drop(previous);
         }
     }
 
     /// Leaves the election. If this process leads, this ends the term, and waits for the release of
     /// its lock. Dropping the handle does the same, but releases in the background.
+    /// [`flush`](crate::Redlock::flush) waits for that.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the lock is released in the background.
     pub async fn resign(self) {
-        drop(self.leave);
-        let _ = self.ended.await;
+        let ended = self.ended.clone();
+        drop(self);
+        let _ = ended.await;
+    }
+}
+
+impl Drop for Leadership {
+    /// Does not block, and needs no runtime on this thread.
+    fn drop(&mut self) {
+        self.nodes.background.follow_task(self.ended.clone());
+    }
+}
+
+/// Takes part until the handle has left, or until an error shows that no try could ever succeed.
+async fn take_part(
+    election: Election,
+    status: Arc<Status>,
+    has_left: Shared<oneshot::Receiver<()>>,
+) -> Result<(), Error> {
+    let of_body = Arc::clone(&status);
+    let body = move |term: Term| async move { of_body.lead(term).await };
+    let mut is_logged = false;
+    loop {
+        let terms = election.clone().run_terms(has_left.clone(), body.clone());
+        let error = match terms.await {
+            Ok(()) => return Ok(()),
+            Err(error @ (Error::Config(_) | Error::NoRuntime(_))) => return Err(error),
+            Err(error) => error,
+        };
+        // The program may never call `elected`.
+        if !mem::replace(&mut is_logged, true) {
+            log_error(
+                "this process cannot join an election, and keeps trying",
+                &error,
+            );
+        }
+        status.publish(Phase::Failed {
+            error,
+            is_new: true,
+        });
+        select(has_left.clone(), pin!(election.pause())).await;
+        status.publish(Phase::Waiting);
     }
 }
 
@@ -143,41 +221,47 @@ impl Leadership {
 #[derive(Default)]
 struct Status(Mutex<State>);
 
+/// Dropping this runs wakers, so the mutex must be unlocked by then.
+#[derive(Default)]
 struct State {
-    /// The latest term, which may be over, or the error that has ended the election.
-    ///
-    /// Nothing has to clear it, because a term knows when it has ended. A flag could stay set: the
-    /// body that would clear it is dropped when the lock is lost.
-    latest: Latest,
+    phase: Phase,
     changed: DropSignal,
 }
 
-type Latest = Result<Option<Term>, Error>;
+#[derive(Default)]
+enum Phase {
+    #[default]
+    Waiting,
+    /// The latest term, which may be over. It knows that itself, whereas a flag could stay set: the
+    /// body that would clear it is dropped when the lock is lost.
+    Elected(Term),
+    /// The election pauses before its next try.
+    Failed {
+        error: Error,
+        /// Whether no call has returned this error yet. If later calls returned it too, a loop that
+        /// logs errors would never wait.
+        is_new: bool,
+    },
+    Ended(Error),
+}
 
 impl Status {
-    fn publish(&self, latest: Latest) {
+    fn publish(&self, phase: Phase) {
         let changed = DropSignal::default();
-        let previous = mem::replace(&mut *locked(&self.0), State { latest, changed });
-        // This runs wakers, so the mutex must be unlocked by now.
+        self.replace(State { phase, changed });
+    }
+
+    /// Publishes a term, and waits until the handle steps down or leaves.
+    async fn lead(&self, term: Term) {
+        let mut changed = DropSignal::default();
+        let stepped_down = changed.subscribe();
+        let phase = Phase::Elected(term.clone());
+        self.replace(State { phase, changed });
+        select(stepped_down, pin!(term.shutdown())).await;
+    }
+
+    fn replace(&self, state: State) {
+        let previous = mem::replace(&mut *locked(&self.0), state);
         drop(previous);
     }
-
-    /// Returns the latest value, and a future that resolves at the next one.
-    fn watch(&self) -> (Latest, oneshot::Receiver<()>) {
-        let mut state = locked(&self.0);
-        (state.latest.clone(), state.changed.subscribe())
-    }
-}
-
-impl Default for State {
-    fn default() -> Self {
-        Self {
-            latest: Ok(None),
-            changed: DropSignal::default(),
-        }
-    }
-}
-
-fn is_current(term: &Term) -> bool {
-    term.loss().is_valid()
 }

@@ -248,3 +248,18 @@ fn a_handle_leads_until_it_resigns_or_is_dropped() {
     assert_eq!(next.loss().lost(LONG).unwrap(), None);
     assert!(!next.loss().is_valid());
 }
+
+#[test]
+fn a_handle_leads_again_after_it_has_stepped_down() {
+    let nodes = Nodes::new();
+    let election = nodes.redlock().leader("l");
+    let leadership = election
+        .configure_lock(|lock| lock.ttl(LONG))
+        .spawn()
+        .unwrap();
+    let first = leadership.elected(LONG).unwrap().unwrap();
+    leadership.step_down(&first);
+    let second = leadership.elected(LONG).unwrap().unwrap();
+    assert!(second.fence() > first.fence());
+    assert!(!first.loss().is_valid());
+}

@@ -1,5 +1,7 @@
 //! `Election::spawn` and its handle.
 
+use std::time::Duration;
+
 use futures::FutureExt;
 use redlock_testkit::Fault;
 use redlocks::{
@@ -14,6 +16,23 @@ use crate::support::{MS, Nodes, SECOND, paused_runtime};
 
 fn spawn(nodes: &Nodes, owner: &str) -> Leadership {
     process(nodes, owner).leader("l").spawn()
+}
+
+fn refusing_logins_for(time: Duration) -> Nodes {
+    let nodes = Nodes::new(1);
+    let end = Instant::now() + time;
+    let refusal = Fault::Fail {
+        kind: FailureKind::Misconfigured,
+        delivery: Delivery::NotSent,
+    };
+    nodes.0[0].rule(move |_, _| {
+        if Instant::now() < end {
+            refusal
+        } else {
+            Fault::None
+        }
+    });
+    nodes
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,19 +105,90 @@ async fn after_a_loss_elected_waits_for_the_next_term() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_caller_gets_the_error_that_ends_the_election() {
-    let nodes = Nodes::new(1);
-    nodes.0[0].rule(|_, _| Fault::Fail {
-        kind: FailureKind::Misconfigured,
-        delivery: Delivery::NotSent,
-    });
+async fn each_caller_gets_the_error_of_the_nodes_and_the_election_goes_on() {
+    let nodes = refusing_logins_for(15 * SECOND);
     let leadership = spawn(&nodes, "a");
     let (first, second) = tokio::join!(leadership.elected(), leadership.elected());
     for result in [first, second, leadership.elected().await] {
         assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
     }
     assert!(leadership.term().is_none());
-    leadership.resign().await;
+
+    let mut errors = 0;
+    while leadership.elected().await.is_err() {
+        errors += 1;
+        assert!(errors <= 15, "there is more than one error a second");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_has_recovered_returns_no_old_error_and_takes_over() {
+    let nodes = refusing_logins_for(2 * SECOND);
+    nodes.occupy([0], "l", 30 * SECOND).await;
+    let leadership = spawn(&nodes, "a");
+    sleep(5 * SECOND).await;
+    leadership.elected().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn resign_does_not_wait_for_the_pause_after_an_error() {
+    let leadership = spawn(&refusing_logins_for(60 * SECOND), "a");
+    leadership.elected().await.unwrap_err();
+    timeout(MS, leadership.resign()).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_settings_end_the_election() {
+    let leadership = process(&Nodes::new(1), "a").leader("").spawn();
+    for _ in 0..3 {
+        let result = timeout(MS, leadership.elected()).await.unwrap();
+        assert!(matches!(result, Err(Error::Config(_))), "{result:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn step_down_lets_a_follower_lead_at_once() {
+    let nodes = Nodes::new(3);
+    let first = spawn(&nodes, "first");
+    let term = first.elected().await.unwrap();
+    let second = spawn(&nodes, "second");
+    sleep(SECOND).await;
+    first.step_down(&term);
+    assert!(first.term().is_none());
+    timeout(100 * MS, second.elected()).await.unwrap().unwrap();
+    assert!(!term.loss().is_valid());
+}
+
+#[tokio::test(start_paused = true)]
+async fn step_down_ends_only_its_own_term_and_the_process_takes_part_again() {
+    let leadership = spawn(&Nodes::new(1), "a");
+    let first = leadership.elected().await.unwrap();
+    let start = Instant::now();
+    leadership.step_down(&first);
+    let second = leadership.elected().await.unwrap();
+    assert_eq!(start.elapsed(), SECOND);
+    assert!(second.fence() > first.fence());
+
+    leadership.step_down(&first);
+    sleep(5 * SECOND).await;
+    assert_eq!(leadership.term().unwrap().fence(), second.fence());
+}
+
+/// The handle is dropped during its attempt, or as the leader. The last node is the slowest.
+#[tokio::test(start_paused = true)]
+async fn flush_waits_until_a_dropped_handle_has_released_all_nodes() {
+    for age in [7 * MS, 200 * MS] {
+        let nodes = Nodes::new(3);
+        for (node, delay) in nodes.0.iter().zip([5 * MS, 10 * MS, 30 * MS]) {
+            node.rule(move |_, _| Fault::DelayRequest(delay));
+        }
+        let redlock = process(&nodes, "a");
+        let handles = ["l", "m"].map(|name| redlock.leader(name).spawn());
+        sleep(age).await;
+        assert_ne!(nodes.count_keys(), 0);
+        drop(handles);
+        nodes.assert_clean(&redlock).await;
+    }
 }
 
 #[test]
