@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use futures::future::{join_all, try_join_all, try_join3};
+use futures::future::{join, join_all, try_join_all, try_join3};
 use redlock_core::{FailureKind, ServerId};
 
 use super::{
@@ -22,6 +22,8 @@ use crate::{
 pub(crate) struct ServerInfo {
     pub(crate) id: Option<ServerId>,
     pub(crate) may_evict: bool,
+    /// How long the first round trip of the handshake has taken. Zero for a cluster.
+    pub(super) answer_time: Duration,
     /// The time of the handshake and the server's uptime at that time. Only set for a server that
     /// loses its locks in a restart.
     volatile_uptime: Option<(Instant, Duration)>,
@@ -60,7 +62,9 @@ pub(crate) async fn handshake<C: Connection>(
         address: None,
         key: keys::CHECK.to_owned(),
     };
+    let started = Instant::now();
     let (info, obstacle) = server.greet().await?;
+    let answer_time = started.elapsed();
     let is_moved = |error: &ServerError| error.code() == "MOVED";
     // Valkey has another name for this field.
     match field(&info, "redis_mode").or_else(|| field(&info, "server_mode")) {
@@ -73,15 +77,31 @@ pub(crate) async fn handshake<C: Connection>(
         None if server.slot_errors().await?.iter().any(is_moved) => return Err(in_cluster(config)),
         _ => {}
     }
-    if field(&info, "role") == Some("slave") {
+    if is_replica(&info) {
         let reason = "it is a replica, and only masters have locks";
         return Err(ClientError::new(FailureKind::Rejected, reason));
     }
     server.check(&info, obstacle, config).await?;
     Ok(ServerInfo {
         id: server_id(&info),
+        answer_time,
         may_evict: eviction_policy(&info).is_some(),
         volatile_uptime: volatile_uptime(&info).map(|uptime| (Instant::now(), uptime)),
+    })
+}
+
+/// Whether a connection is still open, and still leads to a master. This takes one round trip.
+///
+/// Unlike a handshake, it accepts all errors that a new connection would not cure. A server with such
+/// a problem may still renew and release locks.
+pub(super) async fn is_usable<C: Connection>(connection: &C) -> bool {
+    // Each of them reveals a replica, but the user may have permission for only one.
+    let info = Command::new("INFO").arg("replication");
+    let write = Command::new("DEL").key(keys::CHECK);
+    let (info, write) = join(connection.send(&info), connection.send(&write)).await;
+    [info, write].into_iter().all(|answer| match answer {
+        Ok(value) => !is_replica(&value.into_text().unwrap_or_default()),
+        Err(error) => !error.ends_connection(),
     })
 }
 
@@ -366,6 +386,10 @@ fn optional(answer: Result<Value, ClientError>) -> Result<String, ClientError> {
         Err(ClientError::Server(error)) if !TEMPORARY.contains(&error.code()) => Ok(String::new()),
         Err(error) => Err(error),
     }
+}
+
+fn is_replica(info: &str) -> bool {
+    field(info, "role") == Some("slave")
 }
 
 /// The policy of a server that may evict locks: one with a memory limit and a policy other than

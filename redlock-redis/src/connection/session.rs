@@ -7,21 +7,21 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures::future::join;
 use redlock_core::FailureKind;
 use scopeguard::ScopeGuard;
 use tokio::{
-    sync::{Notify, watch},
+    sync::{Notify, mpsc, oneshot, watch},
     task::yield_now,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
     config::Config,
-    handshake::{ServerInfo, handshake},
+    handshake::{ServerInfo, handshake, is_usable},
     lazy_connection::{LazyConnection, Provider},
 };
 use crate::adapter::{ClientError, Command, Connection, Opened, Value, within};
@@ -38,6 +38,22 @@ pub(crate) struct Session<C> {
     unanswered: watch::Sender<String>,
     /// Whether the server has stopped answering. Commands then fail at once.
     is_silent: AtomicBool,
+    /// Whether every handshake on this connection has taken longer than [`QUICK_CHECK`].
+    is_slow: AtomicBool,
+    /// The requests that wait for a check after a long idle time.
+    waiting: mpsc::UnboundedSender<WaitingRequest>,
+}
+
+/// Gets a message if the connection is kept. Otherwise, it is dropped.
+type WaitingRequest = oneshot::Sender<()>;
+
+/// Whether the node timeout is running while a caller waits for its session.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Urgency {
+    /// It is not, as before an acquire.
+    Connecting,
+    /// It is, as for a renewal or a release.
+    Request,
 }
 
 /// The cell for a node's current session.
@@ -66,7 +82,9 @@ pub(crate) async fn run<C: Connection>(
         Ok(opened) => opened,
         Err(error) => return provider.fail(config.connecting_failed(error)),
     };
-    let session = Arc::new(Session::new(opened.connection));
+    let (session, waiting) = Session::new(opened.connection);
+    let session = Arc::new(session);
+    session.record_handshake(&info);
     checked(info);
     // Subscribe first, so that no timeout is missed.
     let unanswered = session.unanswered.subscribe();
@@ -77,19 +95,24 @@ pub(crate) async fn run<C: Connection>(
         () = session.until_unused(), if config.is_backup => {}
         () = session.until_rejected(&config, &checked) => {}
         () = session.until_dead(&config, unanswered), if !config.connector.is_borrowed() => {}
+        () = session.until_stale(&config, waiting) => {}
     }
 }
 
 impl<C: Connection> Session<C> {
-    fn new(connection: C) -> Self {
-        Self {
+    fn new(connection: C) -> (Self, mpsc::UnboundedReceiver<WaitingRequest>) {
+        let (waiting, receiver) = mpsc::unbounded_channel();
+        let session = Self {
             connection,
             opened: Instant::now(),
             last_use: AtomicU64::new(0),
             used: Notify::new(),
             unanswered: watch::Sender::default(),
             is_silent: AtomicBool::new(false),
-        }
+            is_slow: AtomicBool::new(true),
+            waiting,
+        };
+        (session, receiver)
     }
 
     /// Sends a command, and waits for the reply for at most `limit`.
@@ -130,18 +153,49 @@ impl<C: Connection> Session<C> {
         is_active
     }
 
-    /// Checks a connection that has been idle. Returns whether it is still open.
-    pub(crate) async fn wake(&self) -> bool {
+    /// Checks a connection that has been idle. Returns whether it can still be used.
+    pub(crate) async fn wake(&self, config: &Config<C>, urgency: Urgency) -> bool {
         // Let the library's task run. If the runtime was paused, it may not have seen the socket
         // close.
         for _ in 0..3 {
             yield_now().await;
         }
-        let is_open = !self.connection.is_closed();
-        if is_open {
-            self.record_use(self.age());
+        if self.connection.is_closed() {
+            return false;
         }
-        is_open
+        // On a slow server, the check would use up the time that the request needs.
+        let has_time = urgency == Urgency::Connecting || !self.is_slow.load(Ordering::Relaxed);
+        if has_time && self.may_be_stale(config) && !self.passes_check(config).await {
+            return false;
+        }
+        self.record_use(self.age());
+        true
+    }
+
+    /// Whether the connection needs a check after its idle time. The client of a cluster has many
+    /// connections, and [`until_dead`](Self::until_dead) already watches a silent one.
+    fn may_be_stale(&self, config: &Config<C>) -> bool {
+        let idle = self
+            .age()
+            .saturating_sub(self.last_use.load(Ordering::Relaxed));
+        Duration::from_millis(idle) >= LONG_IDLE
+            && !config.connector.is_cluster()
+            && !self.is_silent.load(Ordering::Relaxed)
+    }
+
+    /// Waits for the result of [`until_stale`](Self::until_stale).
+    async fn passes_check(&self, config: &Config<C>) -> bool {
+        let (request, is_kept) = oneshot::channel();
+        // If the session has ended, this drops the request.
+        let _ = self.waiting.send(request);
+        // The runtime of the session's task may not be running.
+        let limit = config.connect_timeout.saturating_add(2 * QUICK_CHECK);
+        !matches!(timeout(limit, is_kept).await, Ok(Err(_)))
+    }
+
+    fn record_handshake(&self, info: &ServerInfo) {
+        self.is_slow
+            .fetch_and(info.answer_time > QUICK_CHECK, Ordering::Relaxed);
     }
 
     fn record_use(&self, age: u64) {
@@ -175,12 +229,31 @@ impl<C: Connection> Session<C> {
             sleep(CHECK_INTERVAL).await;
             self.used.notified().await;
             match within(config.connect_timeout, handshake(&self.connection, config)).await {
-                Ok(info) => checked(info),
+                Ok(info) => {
+                    self.record_handshake(&info);
+                    checked(info);
+                }
                 Err(error) if error.is_timeout() => {}
                 // One server of the cluster is down, and the client still serves the others.
                 Err(error) if error.ends_connection() && config.connector.is_cluster() => {}
                 Err(_) => return,
             }
+        }
+    }
+
+    /// Checks the connection for the first request after a long idle time, while further requests
+    /// wait behind it. Completes if the connection is stale.
+    async fn until_stale(
+        &self,
+        config: &Config<C>,
+        mut waiting: mpsc::UnboundedReceiver<WaitingRequest>,
+    ) {
+        while let Some(request) = waiting.recv().await {
+            if self.may_be_stale(config) && is_stale(&self.connection, config).await {
+                return;
+            }
+            self.record_use(self.age());
+            let _ = request.send(());
         }
     }
 
@@ -221,6 +294,23 @@ impl<C: Connection> Session<C> {
     }
 }
 
+/// Whether an idle connection must be replaced. No command is on its way, so those on a new
+/// connection can overtake none.
+///
+/// A late answer alone proves nothing. The server may be slow, and a new login may be impossible,
+/// for example after a change of the password. So a new connection must be ready first.
+async fn is_stale<C: Connection>(connection: &C, config: &Config<C>) -> bool {
+    let has_alternative = async {
+        sleep(QUICK_CHECK).await;
+        !config.connector.is_borrowed() && open(config).await.is_ok()
+    };
+    tokio::select! {
+        biased;
+        is_usable = is_usable(connection) => !is_usable,
+        has_alternative = has_alternative => has_alternative,
+    }
+}
+
 /// Whether a new connection gets a reply to this command. A cluster accepts connections even while
 /// one of its masters is down.
 async fn answers_on_new_connection<C: Connection>(config: &Config<C>, probe: &Command<'_>) -> bool {
@@ -253,6 +343,14 @@ async fn open<C: Connection>(config: &Config<C>) -> Result<(Opened<C>, ServerInf
 
 /// After this time without a request, a connection may have ended unnoticed.
 const IDLE: Duration = Duration::from_millis(100);
+
+/// After this time without a request, a proxy or a NAT may have dropped the connection, or its server
+/// may have become a replica.
+const LONG_IDLE: Duration = Duration::from_secs(30);
+
+/// If the check of an idle connection takes longer, a new one is tried. After a second, a renewal
+/// that waits for the check would count as late.
+const QUICK_CHECK: Duration = Duration::from_millis(750);
 
 /// The connection for late renewals is closed after one to two times this period without a request.
 const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -306,7 +404,7 @@ mod tests {
     async fn a_check_that_reaches_a_dead_server_keeps_the_client_of_the_cluster() {
         let cluster = DegradedCluster::default();
         let config = Config::<DegradedCluster>::new(Arc::new(cluster.clone()));
-        let session = Session::new(cluster.clone());
+        let (session, _) = Session::new(cluster.clone());
         session.record_use(1);
         let checked = |_: ServerInfo| {};
         timeout(

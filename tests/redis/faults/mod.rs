@@ -9,6 +9,7 @@
 //!
 //! If every kind of connection must recover from the fault, add it to `redlocks_tests::outages`.
 
+mod idle;
 mod outages;
 mod rejections;
 mod replies;

@@ -1,0 +1,188 @@
+//! The check of a connection after a long idle time.
+
+use std::time::Duration;
+
+use futures::future::{join_all, try_join_all};
+use redlock_core::{LockNode, Redlock, Renewal, Vote};
+use redlock_testkit::NodeExt;
+use redlocks_tests::{
+    Adapter,
+    adapter::PATIENCE,
+    each_adapter,
+    patient::builder,
+    server::{Direction, Flow, Proxy, Server},
+};
+use tokio::time;
+
+use crate::{
+    connections::kind::{Kind, Timeouts},
+    helpers::{HOUR, resource, token, ttl, until, votes},
+};
+
+each_adapter!(a_silent_connection_costs_no_try);
+async fn a_silent_connection_costs_no_try(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = Proxy::start(&server).unwrap();
+    assert_try_succeeds(adapter.open(&proxy.url()), || proxy.freeze()).await;
+}
+
+each_adapter!(a_connection_that_is_reset_at_its_next_use_costs_no_try);
+async fn a_connection_that_is_reset_at_its_next_use_costs_no_try(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = Proxy::start(&server).unwrap();
+    assert_try_succeeds(adapter.open(&proxy.url()), || reset_at_next_use(&proxy)).await;
+}
+
+#[tokio::test]
+async fn a_stale_connection_of_a_pool_costs_no_try() {
+    for fault in [Proxy::freeze, reset_at_next_use] {
+        let server = Server::start().unwrap();
+        let proxy = Proxy::start(&server).unwrap();
+        let url = proxy.url();
+        let node = Kind::Deadpool.open(&url, Timeouts::Long, Default::default());
+        assert_try_succeeds(node.await.unwrap(), || fault(&proxy)).await;
+    }
+}
+
+each_adapter!(a_connection_to_a_former_master_costs_no_try);
+async fn a_connection_to_a_former_master_costs_no_try(adapter: Adapter) {
+    for rules in [["~*", "+info"], ["~*", "-info"], ["~*job*", "+info"]] {
+        let [old, new] = [(); 2].map(|()| server_with_user(&rules));
+        let proxy = Proxy::start(&old).unwrap();
+        let failover = || {
+            old.make_read_only().unwrap();
+            proxy.lead_to(&new);
+        };
+        assert_try_succeeds(adapter.open(&with_login(&proxy)), failover).await;
+    }
+}
+
+each_adapter!(a_thousand_requests_share_one_check_and_keep_the_connection);
+async fn a_thousand_requests_share_one_check_and_keep_the_connection(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = Proxy::start(&server).unwrap();
+    let node = adapter.open(&proxy.url());
+    assert!(votes(&node).await);
+    proxy.refuse();
+    let before = server.calls("del").unwrap();
+    let traffic = proxy.traffic();
+    stay_idle().await;
+    assert_eq!(proxy.traffic().requests.arrived, traffic.requests.arrived);
+
+    let request = async |_| {
+        try_join_all(node.connect()).await.unwrap();
+        node.inspect(&resource("r")).await.unwrap();
+    };
+    join_all((0..1000).map(request)).await;
+    assert_eq!(server.calls("del").unwrap(), before + 1);
+}
+
+each_adapter!(an_idle_connection_survives_a_new_password_even_if_its_check_is_slow);
+async fn an_idle_connection_survives_a_new_password_even_if_its_check_is_slow(adapter: Adapter) {
+    for flow in [Flow::Pass, Flow::Delay(SLOW)] {
+        let server = server_with_user(&["~*"]);
+        let proxy = Proxy::start(&server).unwrap();
+        let change = || {
+            let command = ["ACL", "SETUSER", "app", "resetpass", ">new"];
+            server.cmd::<()>(&command).unwrap();
+            proxy.when_request_has("*", Direction::Replies, flow);
+        };
+        assert_try_succeeds(adapter.open(&with_login(&proxy)), change).await;
+    }
+}
+
+each_adapter!(a_stall_during_the_check_does_not_end_the_connection);
+async fn a_stall_during_the_check_does_not_end_the_connection(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = Proxy::start(&server).unwrap();
+    let node = adapter.open(&proxy.url());
+    assert!(votes(&node).await);
+    let connections = server.connections().unwrap();
+    // The second connection never gets an answer.
+    let hanging = Server::start().unwrap();
+    hanging.stop();
+    proxy.lead_to(&hanging);
+    stay_idle().await;
+    server.stop();
+    let resume = async {
+        until(PATIENCE, async || proxy.traffic().connections == 2).await;
+        server.cont();
+    };
+    let (connected, ()) = tokio::join!(node.connect().unwrap(), resume);
+    connected.unwrap();
+    assert!(votes(&node).await);
+    assert_eq!(server.connections().unwrap(), connections);
+}
+
+each_adapter!(
+    #[ignore = "slow"]
+    a_renewal_on_a_distant_server_does_not_wait_for_a_check
+);
+async fn a_renewal_on_a_distant_server_does_not_wait_for_a_check(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = Proxy::start(&server).unwrap();
+    proxy.set(Direction::Replies, Flow::Delay(SLOW));
+    let node = adapter.open(&proxy.url());
+    let name = resource("r");
+    let mine = token("mine");
+    node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
+    let checks = server.calls("del").unwrap();
+    stay_idle().await;
+    let vote = node.extend(&name, &mine, ttl(HOUR)).await;
+    assert_eq!(vote.unwrap(), Vote::granted());
+    assert_eq!(server.calls("del").unwrap(), checks);
+}
+
+each_adapter!(a_lock_is_extended_and_released_on_a_server_that_is_out_of_memory);
+async fn a_lock_is_extended_and_released_on_a_server_that_is_out_of_memory(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let lock = client(adapter.node(&server)).lock("job");
+    let mut guard = lock.renewal(Renewal::off()).await.unwrap();
+    server.fill_memory().unwrap();
+    stay_idle().await;
+    guard.extend(Duration::from_millis(2 * HOUR)).await.unwrap();
+    stay_idle().await;
+    assert!(guard.release().await.is_released());
+}
+
+/// Tries a lock before and after an idle time, in which `event` happens.
+async fn assert_try_succeeds(node: impl LockNode, event: impl FnOnce()) {
+    let redlock = client(node);
+    let try_lock = async || {
+        let guard = redlock.lock("job").try_acquire().await.unwrap().unwrap();
+        assert!(guard.release().await.is_released());
+    };
+    try_lock().await;
+    event();
+    stay_idle().await;
+    try_lock().await;
+}
+
+fn client(node: impl LockNode) -> Redlock {
+    builder().node(node).build().unwrap()
+}
+
+async fn stay_idle() {
+    time::pause();
+    time::advance(Duration::from_secs(31)).await;
+    time::resume();
+}
+
+/// Acts like a NAT that has forgotten the connection. Each command begins with `*`.
+fn reset_at_next_use(proxy: &Proxy) {
+    proxy.when_request_has("*", Direction::Requests, Flow::CutAfter(0));
+}
+
+fn server_with_user(rules: &[&str]) -> Server {
+    let server = Server::start().unwrap();
+    let user = ["ACL", "SETUSER", "app", "on", ">old", "+@all"];
+    server.cmd::<()>(&[&user, rules].concat()).unwrap();
+    server
+}
+
+fn with_login(proxy: &Proxy) -> String {
+    proxy.url().replace("://", "://app:old@")
+}
+
+/// Longer than the 750 ms after which the node tries a new connection.
+const SLOW: Duration = Duration::from_millis(1000);
