@@ -2,6 +2,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod batcher;
+mod channels;
 pub mod client;
 mod config;
 #[cfg(any(feature = "sqlx-0-8", feature = "sqlx-0-9"))]

@@ -2,10 +2,13 @@
 //!
 //! A release notifies only while its row has the *subscriber flag*, the column `watched_until`. The
 //! flag expires, so the task renews it for as long as the lock has a subscriber in this process.
+//!
+//! A subscription listens on two channels: that of its lock, and that of its ticket.
 
 use std::{
     collections::HashMap,
     hash::{BuildHasher, RandomState},
+    iter,
     pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
@@ -17,7 +20,7 @@ use futures::{
     select_biased,
     stream::{self, BoxStream},
 };
-use redlock_core::{FailureKind, NodeError, Notification, Resource, locked};
+use redlock_core::{FailureKind, NodeError, Notification, Resource, SubscribeRequest, locked};
 use tokio::{
     sync::{
         broadcast::{self, error::RecvError},
@@ -29,7 +32,8 @@ use tokio::{
 
 use crate::{
     batcher::Batcher,
-    client::{ClientError, Connector, ListeningConnection, within},
+    channels::{Channel, ChannelGuard, Channels},
+    client::{ClientError, Connector, ListeningConnection, PoolRules, within},
     config::{APPLICATION_NAME, Settings},
     messages::{Answer, FlaggedRow, Message},
     table::DATABASE_ID,
@@ -45,11 +49,17 @@ pub(crate) struct Listener {
 struct Subscribe {
     resource: Resource,
     row: FlaggedRow,
-    caller: oneshot::Sender<Result<broadcast::Receiver<Notification>, NodeError>>,
+    ticket_id: Option<u32>,
+    caller: oneshot::Sender<Result<Subscription, NodeError>>,
 }
 
-/// The subscribed locks, by the ids of their rows. Dropping a sender ends its streams.
-type Subscribers = Mutex<HashMap<String, (Resource, broadcast::Sender<Notification>)>>;
+struct Subscription {
+    notifications: broadcast::Receiver<Notification>,
+    _channels: Vec<ChannelGuard>,
+}
+
+/// The subscribed locks, by their channels. Dropping a sender ends its streams.
+type Subscribers = Mutex<HashMap<Channel, (Resource, broadcast::Sender<Notification>)>>;
 
 impl Listener {
     pub(crate) fn new(connector: Arc<dyn Connector>, batcher: Arc<Batcher>) -> Self {
@@ -71,9 +81,10 @@ impl Listener {
         locked(&self.pooler_noticed_at).is_some_and(|at| at.elapsed() < RETEST_AFTER)
     }
 
+    /// Returns when the connection listens on the channels of this subscription.
     pub(crate) async fn subscribe(
         self: Arc<Self>,
-        resource: &Resource,
+        request: &SubscribeRequest,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         let label = &self.batcher.label;
         if self.is_behind_pooler() {
@@ -81,26 +92,28 @@ impl Listener {
         }
         let row = self
             .batcher
-            .send(Message::set_flag(resource), Answer::flagged_row)
+            .send(Message::set_flag(&request.resource), Answer::flagged_row)
             .await?;
         let (caller, receiver) = oneshot::channel();
         let sent = self.task.send(Subscribe {
-            resource: resource.clone(),
+            resource: request.resource.clone(),
             row,
+            ticket_id: request.ticket_id,
             caller,
         });
         sent.map_err(|error| error.not_sent(label))?;
-        let receiver = receiver.await.map_err(|_| has_ended().not_sent(label))??;
+        let subscription = receiver.await.map_err(|_| has_ended().not_sent(label))??;
         // The stream keeps the task alive.
-        let notifications = stream::unfold((self, receiver), |(listener, mut receiver)| async {
-            loop {
-                match receiver.recv().await {
-                    Ok(notification) => return Some((notification, (listener, receiver))),
-                    Err(RecvError::Lagged(_)) => {}
-                    Err(RecvError::Closed) => return None,
+        let notifications =
+            stream::unfold((self, subscription), |(listener, mut subscription)| async {
+                loop {
+                    match subscription.notifications.recv().await {
+                        Ok(notification) => return Some((notification, (listener, subscription))),
+                        Err(RecvError::Lagged(_)) => {}
+                        Err(RecvError::Closed) => return None,
+                    }
                 }
-            }
-        });
+            });
         Ok(notifications.boxed())
     }
 }
@@ -118,8 +131,8 @@ impl Worker {
     /// Ends with the connection, when its pool demands that, or when there are no subscribers.
     async fn run(self, mut requests: UnboundedReceiver<Subscribe>) {
         let rules = self.connector.pool_rules();
-        let (mut connection, database_id) = match self.listen().await {
-            Ok(listening) => listening,
+        let (mut connection, database_id) = match self.connect().await {
+            Ok(connected) => connected,
             Err(error) => {
                 let reject = async {
                     while let Some(request) = requests.recv().await {
@@ -133,23 +146,19 @@ impl Worker {
             }
         };
         let subscribers = Subscribers::default();
-        let deliveries = async {
-            while self.connector.pool_rules().options_id == rules.options_id {
-                match timeout(LONGEST_SILENCE, connection.receive()).await {
-                    Ok(Some(payload)) => deliver(&subscribers, &payload),
-                    // The connection may have died unnoticed.
-                    Err(_) if self.script(&mut *connection, "SELECT ''").await.is_ok() => {}
-                    Ok(None) | Err(_) => return,
-                }
-            }
-        };
+        let serve = self.serve(
+            &mut *connection,
+            &database_id,
+            rules,
+            &subscribers,
+            &mut requests,
+        );
         let interval = rules
             .idle_timeout
             .unwrap_or(FLAG_INTERVAL)
-            .clamp(LONGEST_SILENCE, FLAG_INTERVAL);
+            .clamp(CHECK_INTERVAL, FLAG_INTERVAL);
         select_biased! {
-            () = pin!(self.accept(&subscribers, &database_id, &mut requests).fuse()) => {}
-            () = pin!(deliveries.fuse()) => {}
+            () = pin!(serve.fuse()) => {}
             () = pin!(self.renew_flags(&subscribers, &database_id, interval).fuse()) => {}
             () = pin!(sleep(rules.max_lifetime.unwrap_or(Duration::MAX)).fuse()) => {}
             () = self.connector.pool_closed().fuse() => {}
@@ -159,13 +168,13 @@ impl Worker {
         requests.close();
     }
 
-    /// Returns a connection that listens, and the id of its database.
+    /// Returns a connection that may listen, and the id of its database.
     ///
     /// Behind a pooler, `LISTEN` would stay on a server process that other programs use. So the
     /// connection gets a unique name, and is direct only if its server process was *started* with
     /// that name. A pooler starts its processes itself, and passes a client's name on with `SET`,
     /// which `RESET` undoes.
-    async fn listen(&self) -> Result<(Box<dyn ListeningConnection>, String), ClientError> {
+    async fn connect(&self) -> Result<(Box<dyn ListeningConnection>, String), ClientError> {
         let name = format!(
             "{APPLICATION_NAME} listener {:016x}",
             RandomState::new().hash_one(())
@@ -181,9 +190,8 @@ impl Worker {
             *locked(&self.pooler_noticed_at) = Some(Instant::now());
             return Err(behind_pooler());
         }
-        let channel = self.settings.table.channel();
-        let listen = format!("{SAFE_PATH}; LISTEN \"{channel}\"; SELECT {DATABASE_ID}");
-        let database_id = self.script(&mut *connection, &listen).await?;
+        let identify = format!("{SAFE_PATH}; SELECT {DATABASE_ID}");
+        let database_id = self.script(&mut *connection, &identify).await?;
         Ok((
             connection,
             database_id.ok_or_else(ClientError::invalid_result)?,
@@ -198,37 +206,52 @@ impl Worker {
         within(self.settings.response_timeout, connection.script(sql)).await
     }
 
-    /// Adds subscribers, until one has its row in another database.
-    async fn accept(
+    /// Delivers notifications and adds subscribers, until the connection fails, or no longer leads to
+    /// the database of the requests.
+    async fn serve(
         &self,
-        subscribers: &Subscribers,
+        connection: &mut dyn ListeningConnection,
         database_id: &str,
+        rules: PoolRules,
+        subscribers: &Subscribers,
         requests: &mut UnboundedReceiver<Subscribe>,
     ) {
-        while let Some(request) = requests.recv().await {
-            if request.row.database_id != database_id {
-                // Without `subscribe_with`, a failover or a change of the pool is under way.
-                let kind = if self.settings.trusts_listener {
-                    FailureKind::Misconfigured
-                } else {
-                    FailureKind::Closed
-                };
-                let error = ClientError::new(
-                    kind,
-                    "the connection for notifications leads to another database",
-                );
-                let error = error.not_sent(&self.batcher.label);
-                drop(request.caller.send(Err(error)));
+        let mut channels = Channels::default();
+        while self.connector.pool_rules().options_id == rules.options_id {
+            let Some(new) = deliver_until_due(connection, subscribers, requests).await else {
+                return;
+            };
+            let (accepted, misplaced): (Vec<_>, Vec<_>) = new
+                .into_iter()
+                .partition(|request| request.row.database_id == database_id);
+            if !misplaced.is_empty() {
+                for request in misplaced {
+                    drop(request.caller.send(Err(self.other_database())));
+                }
                 return;
             }
-            let new = || (request.resource, broadcast::Sender::new(BUFFER));
-            let receiver = locked(subscribers)
-                .entry(request.row.id)
-                .or_insert_with(new)
-                .1
-                .subscribe();
-            drop(request.caller.send(Ok(receiver)));
+            let subscribe = |request| Subscription::new(request, subscribers, &mut channels);
+            let subscriptions: Vec<_> = accepted.iter().map(subscribe).collect();
+            // Even without changes, this finds a connection that has died unnoticed.
+            let sql = channels.take_statements() + "SELECT ''";
+            if self.script(connection, &sql).await.is_err() {
+                return;
+            }
+            for (request, subscription) in accepted.into_iter().zip(subscriptions) {
+                drop(request.caller.send(Ok(subscription)));
+            }
         }
+    }
+
+    fn other_database(&self) -> NodeError {
+        // Without `subscribe_with`, a failover or a change of the pool is under way.
+        let kind = if self.settings.trusts_listener {
+            FailureKind::Misconfigured
+        } else {
+            FailureKind::Closed
+        };
+        let reason = "the connection for notifications leads to another database";
+        ClientError::new(kind, reason).not_sent(&self.batcher.label)
     }
 
     /// Renews the subscriber flags. Ends when no lock has a subscriber, or when the rows
@@ -258,16 +281,53 @@ impl Worker {
     }
 }
 
+impl Subscription {
+    fn new(request: &Subscribe, subscribers: &Subscribers, channels: &mut Channels) -> Self {
+        let of_lock = &request.row.channel;
+        let of_ticket = request.ticket_id.map(|id| of_lock.for_ticket(id));
+        let needed = iter::once(of_lock.clone()).chain(of_ticket);
+        let mut subscribers = locked(subscribers);
+        let (_, sender) = subscribers
+            .entry(of_lock.clone())
+            .or_insert_with(|| (request.resource.clone(), broadcast::Sender::new(BUFFER)));
+        Self {
+            notifications: sender.subscribe(),
+            _channels: needed.map(|channel| channels.add(channel)).collect(),
+        }
+    }
+}
+
 fn behind_pooler() -> ClientError {
     let reason = "the connection may be shared because of a pooler: pass a direct one to \
                   `subscribe_with`, or poll with `?pgbouncer=true` or `without_notifications`";
     ClientError::new(FailureKind::Unsupported, reason)
 }
 
-/// Passes on a notification: the id of a row, a space, and the next ticket if there is one.
+/// Delivers notifications until the next statement is due: for new requests, which it returns, or
+/// after [`CHECK_INTERVAL`]. `None` if the connection or the node has ended.
+async fn deliver_until_due(
+    connection: &mut dyn ListeningConnection,
+    subscribers: &Subscribers,
+    requests: &mut UnboundedReceiver<Subscribe>,
+) -> Option<Vec<Subscribe>> {
+    let deliveries = async {
+        while let Some(payload) = connection.receive().await {
+            deliver(subscribers, &payload);
+        }
+    };
+    let mut new = Vec::new();
+    let goes_on = select_biased! {
+        () = deliveries.fuse() => false,
+        count = requests.recv_many(&mut new, BATCH).fuse() => count > 0,
+        () = sleep(CHECK_INTERVAL).fuse() => true,
+    };
+    goes_on.then_some(new)
+}
+
+/// Passes on a notification: the channel of its lock, a space, and the next ticket if there is one.
 fn deliver(subscribers: &Subscribers, payload: &str) {
-    if let Some((row_id, next)) = payload.split_once(' ')
-        && let Some((_, sender)) = locked(subscribers).get(row_id)
+    if let Some((channel, next)) = payload.split_once(' ')
+        && let Some((_, sender)) = locked(subscribers).get(channel)
     {
         // The last subscriber may have left.
         let _ = sender.send(Notification::new(next.parse().ok()));
@@ -277,11 +337,14 @@ fn deliver(subscribers: &Subscribers, payload: &str) {
 const SAFE_PATH: &str = "SET LOCAL search_path = pg_catalog, pg_temp";
 
 const FLAG_INTERVAL: Duration = Duration::from_secs(15);
-const LONGEST_SILENCE: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The address can later lead to the server itself.
 const RETEST_AFTER: Duration = Duration::from_secs(300);
+
+/// How many new subscriptions share a statement.
+const BATCH: usize = 256;
 
 /// How many notifications are kept for a slow subscriber.
 const BUFFER: usize = 64;

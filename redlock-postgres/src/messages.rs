@@ -8,6 +8,8 @@ use redlock_core::{
 };
 use serde_json::{Value, json};
 
+use crate::channels::Channel;
+
 /// One request in a batch.
 #[derive(Clone)]
 pub(crate) struct Message {
@@ -33,8 +35,7 @@ pub(crate) struct Answer(pub(crate) Value);
 
 /// A row with the subscriber flag, whose releases send notifications.
 pub(crate) struct FlaggedRow {
-    /// The id as it appears in notifications.
-    pub(crate) id: String,
+    pub(crate) channel: Channel,
     pub(crate) database_id: String,
 }
 
@@ -178,7 +179,7 @@ impl Answer {
 
     pub(crate) fn flagged_row(&self) -> Option<FlaggedRow> {
         Some(FlaggedRow {
-            id: self.0["id"].as_str()?.to_owned(),
+            channel: Channel::of_lock(self.0["channel"].as_str()?)?,
             database_id: self.0["database"].as_str()?.to_owned(),
         })
     }

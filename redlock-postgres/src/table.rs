@@ -35,14 +35,6 @@ impl Table {
         Ok(Self { schema, name })
     }
 
-    /// The channel for notifications about all locks in this table.
-    pub(crate) fn channel(&self) -> String {
-        let mut channel = format!("{}.{}", self.name, self.schema);
-        // Tables that share a channel only cause unneeded attempts.
-        channel.truncate(63);
-        channel
-    }
-
     /// Creates the schema, the table, its view and its routines.
     pub(crate) fn setup_sql(&self) -> String {
         self.fill_in(include_str!("setup.sql"))
@@ -80,7 +72,6 @@ impl Table {
             .replace("{routine_prefix}", &format!("{name}_v{ROUTINES_VERSION}_"))
             .replace("{database_id}", DATABASE_ID)
             .replace("{application_name}", APPLICATION_NAME)
-            .replace("{channel}", &self.channel())
     }
 }
 
@@ -106,7 +97,7 @@ mod tests {
         let digest = sha1_smol::Sha1::from(words.join(" ")).digest().to_string();
         assert_eq!(
             (ROUTINES_VERSION, TABLE_FORMAT, &*digest),
-            (1, 1, "de9414b1def4bc498eb870bf2b01fe2d0f68312e"),
+            (1, 1, "eb3273578cc2ca66d7e9e177771558cc1a7b0a23"),
             "only an incompatible release may need new objects: after `cargo update`, all locks of \
              a role without CREATE would fail. See CONTRIBUTING.md"
         );

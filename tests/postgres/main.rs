@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `conformance`, `outages` | the two suites, through PgBouncer and with other clients |
 //! | `connections` | TLS, and the search for passwords and tokens |
+//! | `channels` | which connections receive a notification |
 //! | `failover` | URLs with a primary and its standby |
 //! | `sqlx_0_8`, `sqlx_0_9` | nodes for a pool of sqlx |
 //! | `traps` | behaviour of PostgreSQL that has broken other lock libraries |
@@ -22,6 +23,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
 mod administrators;
+mod channels;
 mod commits;
 mod conformance;
 mod connections;

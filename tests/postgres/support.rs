@@ -93,6 +93,7 @@ pub(crate) fn pass_time(server: &Postgres, interval: &str) {
         "queue_expires_at",
         "released_at",
         "watched_until",
+        "announced_at",
         "sweep_at",
     ];
     let changes = times.map(|time| format!("{time} = {time} - interval '{interval}'"));

@@ -171,14 +171,20 @@ async fn a_release_sends_notify_only_while_there_is_a_subscriber() {
     let (sender, mut messages) = mpsc::unbounded();
     let received = stream::poll_fn(move |context| connection.poll_message(context));
     tokio::spawn(received.map(Ok).forward(sender));
-    let listen = r#"LISTEN "locks.redlocks""#;
-    client.batch_execute(listen).await.unwrap();
-
     let node = open(&server.url());
     let name = resource("r");
+    node.notify(&name).await.unwrap();
+    let channel = server
+        .sql("SELECT redlocks.locks_v1_channel(sha256('r'))")
+        .unwrap();
+    client
+        .batch_execute(&format!("LISTEN {channel}"))
+        .await
+        .unwrap();
+
     let mut release_notifies = async || {
         node.notify(&name).await.unwrap();
-        server.sql(r#"NOTIFY "locks.redlocks", 'end'"#).unwrap();
+        server.sql(&format!("NOTIFY {channel}, 'end'")).unwrap();
         let mut count = 0;
         loop {
             match timeout(LONG, messages.next()).await.unwrap().unwrap() {

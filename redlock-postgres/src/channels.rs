@@ -1,0 +1,122 @@
+//! The channels on which a connection listens: [`Channels`].
+
+use std::{
+    borrow::Borrow,
+    collections::{HashMap, hash_map::Entry},
+    mem,
+    sync::{Arc, Mutex},
+};
+
+use redlock_core::locked;
+
+/// The name of a channel, which is safe to put into SQL.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
+#[display("\"{_0}\"")]
+pub(crate) struct Channel(Arc<str>);
+
+impl Channel {
+    /// Checks the name that the server has returned for the channel of a lock.
+    pub(crate) fn of_lock(name: &str) -> Option<Self> {
+        let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_');
+        let is_valid = (1..=LONGEST_NAME).contains(&name.len()) && name.bytes().all(is_allowed);
+        is_valid.then(|| Self(name.into()))
+    }
+
+    /// The channel for one waiter of this lock. The routine `pass_on` builds the same name.
+    pub(crate) fn for_ticket(&self, id: u32) -> Self {
+        Self(format!("{}_{id:010}", self.0).into())
+    }
+}
+
+impl Borrow<str> for Channel {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
+
+/// Counts the subscriptions that need each channel. Its work depends on the number of changes, not
+/// on the number of channels.
+#[derive(Default)]
+pub(crate) struct Channels {
+    users: HashMap<Channel, usize>,
+    /// The channels that still need a `LISTEN`.
+    new: Vec<Channel>,
+    /// The channel of each dropped [`ChannelGuard`] that `users` still counts.
+    dropped: Arc<Mutex<Vec<Channel>>>,
+}
+
+/// Keeps a channel among the [`Channels`], until it is dropped.
+pub(crate) struct ChannelGuard {
+    channel: Channel,
+    dropped: Arc<Mutex<Vec<Channel>>>,
+}
+
+impl Channels {
+    pub(crate) fn add(&mut self, channel: Channel) -> ChannelGuard {
+        let users = self.users.entry(channel.clone()).or_default();
+        if *users == 0 {
+            self.new.push(channel.clone());
+        }
+        *users += 1;
+        let dropped = Arc::clone(&self.dropped);
+        ChannelGuard { channel, dropped }
+    }
+
+    /// Returns the statements for the changes since the last call. If they fail, the connection must
+    /// not be used any more.
+    pub(crate) fn take_statements(&mut self) -> String {
+        let listen = |channel| format!("LISTEN {channel};");
+        let mut statements: String = self.new.drain(..).map(listen).collect();
+        let dropped = mem::take(&mut *locked(&self.dropped));
+        for channel in dropped {
+            if let Entry::Occupied(mut users) = self.users.entry(channel) {
+                *users.get_mut() -= 1;
+                if *users.get() == 0 {
+                    let (unused, _) = users.remove_entry();
+                    statements += &format!("UNLISTEN {unused};");
+                }
+            }
+        }
+        statements
+    }
+}
+
+impl Drop for ChannelGuard {
+    fn drop(&mut self) {
+        locked(&self.dropped).push(self.channel.clone());
+    }
+}
+
+/// The server allows 63 bytes, of which the suffix for a ticket needs 11.
+const LONGEST_NAME: usize = 52;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_that_could_change_the_sql_are_rejected() {
+        for name in ["", "a\"", "a;", "a b", "a\0", "é", &"a".repeat(53)] {
+            assert_eq!(Channel::of_lock(name), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_channel_is_left_after_its_last_user() {
+        let lock = Channel::of_lock("a").unwrap();
+        let mut channels = Channels::default();
+        let first = [lock.clone(), lock.for_ticket(7)].map(|channel| channels.add(channel));
+        assert_eq!(
+            channels.take_statements(),
+            r#"LISTEN "a";LISTEN "a_0000000007";"#
+        );
+        drop(first);
+        let second = channels.add(lock.clone());
+        assert_eq!(channels.take_statements(), r#"UNLISTEN "a_0000000007";"#);
+        assert_eq!(channels.take_statements(), "");
+        drop(second);
+        assert_eq!(channels.take_statements(), r#"UNLISTEN "a";"#);
+        drop(channels.add(lock));
+        assert_eq!(channels.take_statements(), r#"LISTEN "a";UNLISTEN "a";"#);
+    }
+}

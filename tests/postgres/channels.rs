@@ -1,0 +1,112 @@
+//! A notification reaches only the processes that wait for it.
+
+use std::time::Instant;
+
+use futures::{StreamExt, future::try_join_all, stream::BoxStream};
+use redlock_testkit::NodeExt;
+use redlocks::node::{LockNode, Notification, SubscribeRequest, Ticket, Vote};
+use redlocks_tests::postgres::{Postgres, PostgresOptions};
+use tokio::time::timeout;
+
+use crate::support::{
+    LONG, acquire, acquire_with_ticket, config, open, patient, resource, token, wait_until,
+};
+
+#[tokio::test]
+async fn a_follower_receives_nothing_while_another_lock_is_busy() {
+    let server = Postgres::start().unwrap();
+    let proxy = server.proxy().unwrap();
+    let follower = patient(config(&server.url()).subscribe_with(config(&proxy.url())));
+    let mut election = subscribe(&follower, "leader", 1).await;
+    let node = open(&server.url());
+    let mut busy = subscribe(&node, "busy", 2).await;
+
+    let before = proxy.traffic().replies.arrived;
+    let start = Instant::now();
+    for _ in 0..100 {
+        node.notify(&resource("busy")).await.unwrap();
+        next(&mut busy).await;
+    }
+    // Notifications arrive in order, so the others would have come before this one.
+    node.notify(&resource("leader")).await.unwrap();
+    next(&mut election).await;
+    // A notification has about 100 bytes. The check of the connection has fewer, every two seconds.
+    let expected = 100 * (2 + start.elapsed().as_secs() / 2);
+    let received = proxy.traffic().replies.arrived - before;
+    assert!(received <= expected, "{received} bytes");
+}
+
+#[tokio::test]
+async fn each_hand_over_reaches_its_ticket_and_ten_a_second_reach_all_waiters() {
+    let server = Postgres::start().unwrap();
+    let node = open(&server.url());
+    let name = resource("r");
+    let mut own = subscribe(&node, "r", 7).await;
+    let other_node = open(&server.url());
+    let mut other = subscribe(&other_node, "r", 8).await;
+
+    let start = Instant::now();
+    for number in 0..50 {
+        let ticket = Ticket::after(number, 7, LONG);
+        assert_eq!(acquire(&node, "r", "holder").await, Vote::granted());
+        assert_ne!(
+            acquire_with_ticket(&node, "r", ticket).await,
+            Vote::granted()
+        );
+        node.release_and_notify(&name, &token("holder"))
+            .await
+            .unwrap();
+        assert_eq!(next(&mut own).await, Some(ticket));
+        assert_eq!(
+            acquire_with_ticket(&node, "r", ticket).await,
+            Vote::granted()
+        );
+        node.release(&name, &token("waiter")).await.unwrap();
+    }
+    let most = 1 + start.elapsed().as_millis() / 100;
+    // A release without a queue always reaches all.
+    node.notify(&name).await.unwrap();
+    let mut announced = 0;
+    while next(&mut other).await.is_some() {
+        announced += 1;
+    }
+    assert!((1..=most).contains(&announced), "{announced} of {most}");
+}
+
+#[tokio::test]
+async fn a_thousand_subscriptions_share_statements_and_leave_their_channels() {
+    let options = PostgresOptions::new().set("log_statement", "all");
+    let server = options.start().unwrap();
+    let node = open(&server.url());
+    let _keeps_the_connection = subscribe(&node, "other", 0).await;
+    let request = |id| SubscribeRequest::new(resource("r"), Some(id));
+    let requests: Vec<_> = (0..1000).map(request).collect();
+    let subscriptions = try_join_all(requests.iter().map(|request| node.subscribe(request)));
+    let subscriptions = subscriptions.await.unwrap();
+
+    let count = |text| server.log().matches(text).count();
+    assert_eq!(count("LISTEN \""), 2 + 1001);
+    let statements = count("statement: LISTEN");
+    assert!((2..200).contains(&statements), "{statements}");
+    drop(subscriptions);
+    wait_until("the channels are left", async || {
+        count("UNLISTEN \"") == 1001
+    })
+    .await;
+}
+
+type Notifications = BoxStream<'static, Notification>;
+
+async fn subscribe(node: &impl LockNode, name: &str, ticket_id: u32) -> Notifications {
+    let request = SubscribeRequest::new(resource(name), Some(ticket_id));
+    node.subscribe(&request).await.unwrap()
+}
+
+/// Waits for a notification, and returns its ticket.
+async fn next(notifications: &mut Notifications) -> Option<Ticket> {
+    timeout(LONG, notifications.next())
+        .await
+        .unwrap()
+        .unwrap()
+        .next
+}
