@@ -223,8 +223,8 @@ pub(crate) struct Run {
     /// The name of the lock: any text
     pub(crate) name: String,
     /// How long the nodes keep the lock if it is not renewed. The command is stopped before this
-    /// ends. The default is 30s. With --once-per, it is half of the interval, from 30s to 1m, but
-    /// at most --max-hold
+    /// ends. The default is 30s. With --once-per, it is half of the interval, from 30s to 1m. Both
+    /// defaults are at most --max-hold
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) ttl: Option<Duration>,
     /// Wait for the lock, at most this long. With --once-per, the default is the interval plus the
@@ -241,8 +241,8 @@ pub(crate) struct Run {
     /// the other
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) hold_at_least: Option<Duration>,
-    /// Stop the command if it still runs after this time, as if the lock was lost. At least the
-    /// TTL. By default, a command that hangs keeps the lock
+    /// Stop the command if it still runs after this time, as if the lock was lost. At least
+    /// --ttl, if you give that. By default, a command that hangs keeps the lock
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) max_hold: Option<Duration>,
     /// Run the command on one host only, although cron starts it on several. Give the shortest

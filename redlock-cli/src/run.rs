@@ -367,10 +367,10 @@ impl RunCommand<'_> {
 
 /// For a scheduled job, this follows the rule of the library.
 fn default_ttl(args: &Run) -> Duration {
-    let Some(period) = args.once_per else {
-        return DEFAULT_TTL;
+    let ttl = match args.once_per {
+        Some(period) => (period / 2).clamp(DEFAULT_TTL, LONGEST_DEFAULT_TTL),
+        None => DEFAULT_TTL,
     };
-    let ttl = (period / 2).clamp(DEFAULT_TTL, LONGEST_DEFAULT_TTL);
     ttl.min(args.max_hold.unwrap_or(Duration::MAX))
 }
 

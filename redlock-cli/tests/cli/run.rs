@@ -256,7 +256,11 @@ fn no_lock_is_left_if_the_command_cannot_run() {
             &["run", "a", "--ttl", "1m", "--grace", "1m", "--", "true"],
             2,
         ),
-        (&["run", "a", "--max-hold", "29s", "--", "true"], 2),
+        (
+            &["run", "a", "--ttl=30s", "--max-hold=29s", "--", "true"],
+            2,
+        ),
+        (&["run", "b", "--max-hold=29s", "--", "true"], 0),
         (&["run", "a"], 2),
         (&["run", "taken", "--", "true"], 75),
         (&["run", "taken", "--wait", "1s", "--", "true"], 75),

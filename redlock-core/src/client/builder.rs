@@ -16,7 +16,7 @@ use crate::{
 ///
 /// | setting | default |
 /// |---|---|
-/// | [`ttl`](Self::ttl) | 10 s |
+/// | [`ttl`](Self::ttl) | 10 s, but at most `max_hold` |
 /// | [`node_timeout`](Self::node_timeout) | a quarter of the TTL, but at most 2 s |
 /// | [`drift`](Self::drift) | 1 % of the TTL and 2 ms |
 /// | [`timeout`](Self::timeout) | none: a wait ends when the lock is free |

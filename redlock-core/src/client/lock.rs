@@ -147,8 +147,8 @@ impl<G> Lock<G> {
 
     /// The longest time that the lock is held, including renewals. Default: no limit.
     ///
-    /// After this time, the lock is [lost](crate::LossReason::HeldTooLong). Must be at least the
-    /// TTL; [`Duration::MAX`] means no limit.
+    /// After this time, the lock is [lost](crate::LossReason::HeldTooLong). [`Duration::MAX`]
+    /// means no limit. The default TTL is at most this long. A TTL that you set must not be longer.
     ///
     /// Without a limit, a task that hangs or a program that has deadlocked keeps the lock.
     pub const fn max_hold(mut self, max_hold: Duration) -> Self {

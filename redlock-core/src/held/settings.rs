@@ -61,6 +61,19 @@ impl Settings {
 
     /// Checks that the settings of one lock fit together, and fit these settings.
     pub(crate) fn check(&self, lock: LockSettings) -> Result<ValidSettings, ConfigError> {
+        self.validate(lock).map_err(|error| {
+            if lock.ttl.is_none() && lock.ttl() < lock.default_ttl {
+                // The user has set no TTL, and would wonder where it comes from.
+                ConfigError::new(format!(
+                    "{error} (the ttl is limited by the maximum hold time)"
+                ))
+            } else {
+                error
+            }
+        })
+    }
+
+    fn validate(&self, lock: LockSettings) -> Result<ValidSettings, ConfigError> {
         let ttl = Ttl::try_new(lock.ttl())?;
         let node_timeout = self.node_timeout.for_ttl(ttl);
         self.check_node_timeout(node_timeout, ttl)?;
@@ -125,7 +138,8 @@ impl Settings {
 
 impl LockSettings {
     pub(crate) fn ttl(&self) -> Duration {
-        self.ttl.unwrap_or(self.default_ttl)
+        let max_hold = self.max_hold.unwrap_or(Duration::MAX);
+        self.ttl.unwrap_or(self.default_ttl.min(max_hold))
     }
 }
 

@@ -81,3 +81,25 @@ async fn permits_readers_writers_and_computations_work_with_any_setting() {
             .unwrap_or_else(|error| panic!("{setting}: {error}"));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_default_ttl_is_at_most_the_maximum_hold_time_which_elections_ignore() {
+    let nodes = Nodes::new(1);
+    let plain = nodes.builder().build().unwrap();
+    let limited = nodes.builder().max_hold(3 * SECOND).build().unwrap();
+    for (guard, seconds) in [
+        (plain.lock("a").max_hold(3 * SECOND).await, 3),
+        (limited.lock("b").await, 3),
+        (limited.lock("c").max_hold(60 * SECOND).await, 10),
+        (limited.semaphore("s", 2).acquire().await, 3),
+        (limited.rw_lock("r").write().await, 3),
+    ] {
+        assert_eq!(guard.unwrap().lease().ttl().get(), seconds * SECOND);
+    }
+    let leadership = limited.leader("l").spawn();
+    let term = leadership.elected().await.unwrap();
+    assert_eq!(term.as_ref().ttl().get(), 10 * SECOND);
+
+    let error = plain.lock("d").max_hold(Duration::ZERO).await.unwrap_err();
+    assert!(error.to_string().contains("maximum hold time"), "{error}");
+}
