@@ -63,9 +63,13 @@ async fn few_logins_are_broken_off_because_of_tls() {
         let proxy = server.proxy().unwrap();
         let node = open(&format!("{}?{parameters}", proxy.url()));
         let start = Instant::now();
+        let first = acquire(&node, "r", "mine").await.unwrap_err();
+        assert_eq!(first.kind(), FailureKind::Misconfigured, "{first}");
         for _ in 0..20 {
             let error = acquire(&node, "r", "mine").await.unwrap_err();
-            assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+            let text = error.to_string();
+            assert!(text.contains(&first.to_string()), "{error}");
+            assert_ne!(error.kind().is_permanent(), text.contains("logins pause"));
             // Longer than the pause after any other error.
             sleep(110 * MS).await;
         }

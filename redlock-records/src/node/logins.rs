@@ -85,7 +85,7 @@ impl Logins {
             Ok(_) => self.held_against_host.record_success(),
             Err(error) if self.store.is_held_against_host(error) => {
                 self.held_against_host
-                    .record_failure(started, error.clone());
+                    .record_failure(started, paused_after(error));
             }
             Err(_) => self.held_against_host.record_harmless(),
         }
@@ -107,6 +107,12 @@ impl Logins {
         }
         Ok(connection)
     }
+}
+
+/// The error during a pause. It is not permanent, because the cause may have been repaired since.
+fn paused_after(error: &NodeError) -> NodeError {
+    let cause = format!("logins pause for up to 5 minutes after this error: {error}");
+    NodeError::new(error.label(), FailureKind::Rejected).with_source(cause)
 }
 
 /// One login at a time is awaited. The pause does not grow, so a server at a new address is soon

@@ -198,7 +198,9 @@ async fn logins_that_count_against_the_host_become_rare() {
     process.work_for(1770 * SECOND).await;
     assert_eq!(process.server.logins.load(SeqCst), 4 + 3 + 2 + 4);
     let error = process.lock().await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Misconfigured);
+    assert!(!error.kind().is_permanent(), "{error}");
+    let text = "logins pause for up to 5 minutes after this error: store cannot be used";
+    assert!(error.to_string().contains(text), "{error}");
 
     process.server.set(Health::Working);
     assert!(process.recovery().await <= 300 * SECOND);
