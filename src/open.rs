@@ -14,7 +14,7 @@ pub use self::store_kind::StoreKind;
 /// let three = redlocks::open(["redis://a", "redis://b", "redis://c"])?;
 /// let database = redlocks::open("postgres://app@db/shop")?; // needs the feature `postgres`
 /// let other = redlocks::open("mysql://app@db/shop")?; // needs the feature `mysql`
-/// let in_pod = redlocks::open("kubernetes://")?; // needs the feature `kubernetes-ring`
+/// let in_pod = redlocks::open("kubernetes://")?; // needs the feature `kubernetes-tls-ring`
 /// # Ok(())
 /// # }
 /// ```
@@ -117,7 +117,8 @@ fn add_kubernetes(builder: RedlockBuilder, url: &str) -> Result<RedlockBuilder, 
 
 #[cfg(not(feature = "kubernetes"))]
 fn add_kubernetes(_: RedlockBuilder, _: &str) -> Result<RedlockBuilder, Error> {
-    let message = "a Kubernetes URL needs the feature `kubernetes-ring` or `kubernetes-aws-lc`";
+    let message =
+        "a Kubernetes URL needs the feature `kubernetes-tls-ring` or `kubernetes-tls-aws-lc`";
     Err(ConfigError::new(format!("{message}: enable one")).into())
 }
 

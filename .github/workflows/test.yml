@@ -53,7 +53,7 @@ jobs:
       # In the folder of such a program, the exemption in our .cargo/audit.toml does not apply.
       - name: Audit new programs for Redis, PostgreSQL and Kubernetes
         run: |
-          for program in target/new-programs/{default,cluster*,sentinel,redis*,postgres*,kubernetes*}; do
+          for program in target/new-programs/{default,redis*,postgres,postgres-tls*,kubernetes*}; do
             (cd "$program" && cargo audit --no-fetch)
           done
 

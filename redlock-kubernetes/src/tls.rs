@@ -24,8 +24,8 @@ pub(crate) fn provider() -> Result<Arc<CryptoProvider>, ConfigError> {
     ];
     let provider = built_in.first().ok_or_else(|| {
         ConfigError::new(
-            "the API server needs TLS: enable the feature `kubernetes-ring` or \
-             `kubernetes-aws-lc`, or call `CryptoProvider::install_default` first",
+            "the API server needs TLS: enable the feature `kubernetes-tls-ring` or \
+             `kubernetes-tls-aws-lc`, or call `CryptoProvider::install_default` first",
         )
     })?;
     Ok(Arc::new(provider()))

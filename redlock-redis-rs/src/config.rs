@@ -84,7 +84,7 @@ impl RedisConfig {
             #[cfg(feature = "cluster")]
             NodeUrl::Cluster(urls) => self.cluster(urls)?,
             #[cfg(not(feature = "cluster"))]
-            NodeUrl::Cluster(_) => return Err(UrlProblem::NoCluster("cluster").into()),
+            NodeUrl::Cluster(_) => return Err(UrlProblem::NoCluster("redis-cluster").into()),
             #[cfg(feature = "sentinel")]
             NodeUrl::Sentinel(url) => {
                 let sentinel = Self {
@@ -99,7 +99,7 @@ impl RedisConfig {
                 )?)
             }
             #[cfg(not(feature = "sentinel"))]
-            NodeUrl::Sentinel(_) => return Err(UrlProblem::NoSentinel("sentinel").into()),
+            NodeUrl::Sentinel(_) => return Err(UrlProblem::NoSentinel("redis-sentinel").into()),
         };
         if self.provider.is_some() {
             return Ok(Arc::new(ChangingLogin::new(connector)));

@@ -53,8 +53,8 @@ fn enabled_schemes() -> String {
     let (has_tls, has_cluster, has_sentinel) = if cfg!(feature = "redis-rs") {
         (
             cfg!(feature = "redis-tls"),
-            cfg!(feature = "cluster"),
-            cfg!(feature = "sentinel"),
+            cfg!(feature = "redis-cluster"),
+            cfg!(feature = "redis-sentinel"),
         )
     } else {
         (

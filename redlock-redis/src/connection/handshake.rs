@@ -111,7 +111,7 @@ pub(crate) fn in_cluster<C: 'static>(config: &Config<C>) -> ClientError {
     let url = url_for("cluster", config);
     ClientError::unusable(format!(
         "it is part of a cluster: connect with {url}, which in a program needs the feature \
-         `cluster` or `fred-cluster`"
+         `redis-cluster` or `fred-cluster`"
     ))
 }
 
@@ -361,7 +361,7 @@ fn is_sentinel<C: 'static>(config: &Config<C>) -> ClientError {
     let url = url_for("sentinel", config);
     ClientError::unusable(format!(
         "it is a sentinel: connect with {url}?sentinelServiceName=NAME, which in a program needs \
-         the feature `sentinel` or `fred-sentinel`"
+         the feature `redis-sentinel` or `fred-sentinel`"
     ))
 }
 

@@ -22,7 +22,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         leases()?;
     } else {
         let error = leases().expect_err("there is no provider").to_string();
-        assert!(error.contains("`kubernetes-ring`"), "{error}");
+        assert!(error.contains("`kubernetes-tls-ring`"), "{error}");
     }
     assert!(
         CryptoProvider::get_default().is_none(),
@@ -58,7 +58,7 @@ fn check_missing_features() {
         ("postgress://db/shop", "rediss://, unix:// or kubernetes://"),
         ("postgres://db/shop", "the feature `postgres`: enable it"),
         ("mysql://db/shop", "the feature `mysql`: enable it"),
-        ("redis-cluster://cache", "the feature `cluster`"),
+        ("redis-cluster://cache", "the feature `redis-cluster`"),
     ] {
         let error = redlocks::open(url).expect_err(url).to_string();
         assert!(error.ends_with(end), "{error}");
