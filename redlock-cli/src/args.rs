@@ -2,7 +2,10 @@
 
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
-use clap::{Args, Parser, Subcommand, builder::FalseyValueParser};
+use clap::{
+    Args, Parser, Subcommand,
+    builder::{FalseyValueParser, UnknownArgumentValueParser},
+};
 use clap_complete::Shell;
 
 use crate::{duration, finding::Kind, outcome::Format};
@@ -12,7 +15,7 @@ use crate::{duration, finding::Kind, outcome::Format};
 /// A lock is held while a majority of the nodes stores it, and ends when its TTL has passed.
 /// Durations need a unit: 500ms, 10s, "1m 30s".
 #[derive(Debug, Parser)]
-#[command(name = "redlock", version, max_term_width = 100, after_long_help = EXIT_CODES)]
+#[command(name = "redlock", version, max_term_width = 100, after_long_help = EXAMPLES_AND_EXIT_CODES)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) common: Common,
@@ -51,7 +54,11 @@ pub(crate) struct Common {
     /// 7.5s on Kubernetes. Connecting may take another 3s, or this long if that is more. MySQL and
     /// Kubernetes have at most 5s to connect, and for each read or write
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, global = true)]
-    pub(crate) timeout: Option<Duration>,
+    pub(crate) node_timeout: Option<Duration>,
+    /// Always an error, because it could mean either of two options.
+    #[arg(long = "timeout", hide = true, global = true, num_args = 0..=1, default_missing_value = "")]
+    #[arg(value_parser = UnknownArgumentValueParser::suggest(WAIT_TIP).and_suggest(NODE_TIMEOUT_TIP))]
+    _timeout: Option<String>,
     /// A prefix for all keys, such as app:. Programs that share the locks need the same one
     #[arg(long, value_name = "TEXT", env = "REDLOCK_KEY_PREFIX", global = true)]
     pub(crate) key_prefix: Option<String>,
@@ -391,7 +398,20 @@ pub(crate) struct Manual {
     pub(crate) folder: Option<PathBuf>,
 }
 
-const EXIT_CODES: &str = "\
+const WAIT_TIP: &str = "to let `run` or `lock` wait for the lock, use '--wait'";
+const NODE_TIMEOUT_TIP: &str = "to set how long a node may take to answer, use '--node-timeout'";
+
+const EXAMPLES_AND_EXIT_CODES: &str = "\
+Examples, after `export REDLOCK_NODES=redis://127.0.0.1:6379`:
+  Wait up to a minute for a lock, and run a program while holding it:
+  $ redlock run report --wait 1m -- ./report.sh
+
+  Run a daily cron job on only one of the hosts that start it:
+  $ redlock run report --once-per 1d -- ./report.sh
+
+  Show the locks and their holders:
+  $ redlock list
+
 Exit codes:
   0   done
   1   not acquired, or not held (doctor: found a problem)

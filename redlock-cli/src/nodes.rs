@@ -116,7 +116,7 @@ pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, 
     let timeout = timeout(common, ttl);
     let mut builder = Redlock::builder().ttl(ttl);
     // The library's default depends on the store.
-    if let Some(timeout) = common.timeout {
+    if let Some(timeout) = common.node_timeout {
         builder = builder.node_timeout(timeout);
     }
     for config in configs(common)? {
@@ -140,14 +140,14 @@ pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, 
 /// The TTL for commands that do not take one. It is at least four times the timeout, if a
 /// quarantine allows that.
 pub(crate) fn default_ttl(common: &Common) -> Duration {
-    let ttl = DEFAULT_TTL.max(common.timeout.unwrap_or_default().saturating_mul(4));
+    let ttl = DEFAULT_TTL.max(common.node_timeout.unwrap_or_default().saturating_mul(4));
     common.quarantine.map_or(ttl, |longest| ttl.min(longest))
 }
 
 /// How long a server of Redis or PostgreSQL may take to answer.
 pub(crate) fn timeout(common: &Common, ttl: Duration) -> Duration {
     common
-        .timeout
+        .node_timeout
         .unwrap_or_else(|| MAX_DEFAULT_TIMEOUT.min(ttl / 4))
 }
 

@@ -260,7 +260,7 @@ fn a_server_may_return_any_numbers() {
 fn a_hanging_server_is_unreachable() {
     let cli = TestCli::start();
     cli.servers[1].stop();
-    let args = ["--timeout", "1500ms", "--accept", "no-persistence"];
+    let args = ["--node-timeout", "1500ms", "--accept", "no-persistence"];
     let (code, found) = names(&cli, &args);
     cli.servers[1].cont();
     let expected = [
@@ -360,7 +360,7 @@ fn errors_of_servers_are_safe_to_print() {
     let run = |args: &[&str]| {
         // Parsing many long errors can take seconds on a busy machine.
         let output = redlock(args)
-            .arg("--timeout=1m")
+            .arg("--node-timeout=1m")
             .env("REDLOCK_NODES", fake.url())
             .output()
             .unwrap();
@@ -433,7 +433,7 @@ fn after_a_timeout_no_more_requests_are_sent() {
         FakeServer::start(|command| (command != "INFO").then(|| "-ERR no\r\n".to_owned()));
     // The second server must answer its first request in time.
     for (fake, timeout, expected) in [(silent, "100ms", 0), (failing, "2s", 1)] {
-        let output = redlock(&["doctor", "--json", "--timeout", timeout])
+        let output = redlock(&["doctor", "--json", "--node-timeout", timeout])
             .env("REDLOCK_NODES", fake.url())
             .output()
             .unwrap();
@@ -473,7 +473,7 @@ fn the_test_lock_is_released_even_if_the_answer_is_lost() {
         }
         _ => Some("-ERR no\r\n".to_owned()),
     });
-    let output = redlock(&["doctor", "--json", "--timeout", "1s"])
+    let output = redlock(&["doctor", "--json", "--node-timeout", "1s"])
         .env("REDLOCK_NODES", fake.url())
         .output()
         .unwrap();
@@ -507,9 +507,9 @@ fn invalid_lock_settings_are_usage_errors() {
     for (args, expected) in [
         (&["--ttl", "0s"][..], "below a millisecond"),
         (&["--ttl", "1000years"], "above"),
-        (&["--timeout", "0s"], "timeout"),
-        (&["--timeout", "1000years"], "timeout"),
-        (&["--ttl", "1s", "--timeout", "1s"], "timeout"),
+        (&["--node-timeout", "0s"], "timeout"),
+        (&["--node-timeout", "1000years"], "timeout"),
+        (&["--ttl", "1s", "--node-timeout", "1s"], "timeout"),
     ] {
         let output = cli.run(&[&["doctor"], args].concat());
         assert_eq!(

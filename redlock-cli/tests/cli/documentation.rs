@@ -86,6 +86,31 @@ fn the_examples_of_the_help_succeed() {
 }
 
 #[test]
+fn the_three_examples_of_the_main_help_succeed() {
+    let help = CommandOutput::new(redlock(&["--help"]).output().unwrap()).stdout;
+    let examples = help.lines().filter_map(|line| line.strip_prefix("  $ "));
+    let steps: Vec<_> = examples.map(Step::new).collect();
+    assert_eq!(steps.len(), 3);
+    run_steps(&steps, Expect::Success);
+}
+
+#[test]
+fn the_error_for_timeout_names_both_options_that_it_could_mean() {
+    for line in [
+        "run job --timeout 10s -- true",
+        "--timeout=1s list",
+        "list --timeout",
+    ] {
+        let args: Vec<_> = line.split(' ').collect();
+        let output = CommandOutput::new(redlock(&args).output().unwrap());
+        assert_eq!(output.code, Some(2), "{output:?}");
+        for option in ["'--wait'", "'--node-timeout'"] {
+            assert!(output.stderr.contains(option), "{output:?}");
+        }
+    }
+}
+
+#[test]
 fn the_help_of_every_command_is_tested() {
     let help = CommandOutput::new(redlock(&["--help"]).output().unwrap()).stdout;
     let listed = help

@@ -9,14 +9,14 @@ use crate::support::{RunningCommand, TestCli, wait_until};
 
 /// Runs a command with such a long node timeout that waiting for it would fail the test.
 fn run(command: &mut Command) -> (Option<i32>, String) {
-    RunningCommand::start(command.args(["--timeout", "2m"])).wait()
+    RunningCommand::start(command.args(["--node-timeout", "2m"])).wait()
 }
 
 #[test]
 fn no_command_waits_for_a_server_that_hangs() {
     let cli = TestCli::start();
     cli.servers[2].stop();
-    let mut lock = cli.command(&["lock", "a", "10m", "--timeout", "2m", "--owner", "me"]);
+    let mut lock = cli.command(&["lock", "a", "10m", "--node-timeout", "2m", "--owner", "me"]);
     let mut lock = RunningCommand::start(&mut lock);
     let token = lock.next_line();
     assert_eq!(lock.wait(), (Some(0), String::new()));
@@ -34,7 +34,16 @@ fn no_command_waits_for_a_server_that_hangs() {
         let (result, stderr) = run(&mut cli.command(args));
         assert_eq!(result, Some(code), "{args:?} {stderr}");
     }
-    let mut job = cli.command(&["run", "a", "--ttl", "10m", "--timeout", "2m", "--", "true"]);
+    let mut job = cli.command(&[
+        "run",
+        "a",
+        "--ttl",
+        "10m",
+        "--node-timeout",
+        "2m",
+        "--",
+        "true",
+    ]);
     assert_eq!(
         RunningCommand::start(&mut job).wait(),
         (Some(0), String::new())
@@ -88,7 +97,7 @@ fn connecting_may_take_three_seconds_despite_a_shorter_timeout() {
         server.stop();
     }
     let start = Instant::now();
-    let output = cli.run(&["status", "a", "--timeout", "100ms"]);
+    let output = cli.run(&["status", "a", "--node-timeout", "100ms"]);
     assert_eq!(output.code, Some(3), "{output:?}");
     assert!(start.elapsed() >= Duration::from_secs(3), "{output:?}");
 }

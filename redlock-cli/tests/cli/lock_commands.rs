@@ -229,7 +229,7 @@ fn a_hanging_node_is_awaited_only_until_the_timeout() {
     let cli = TestCli::start();
     let silent = FakeServer::start(&cli.servers[0]).unwrap();
     silent.answer("SET", Answer::Silence);
-    let mut command = redlock(&["lock", "a", "10s", "--timeout", "123ms"]);
+    let mut command = redlock(&["lock", "a", "10s", "--node-timeout", "123ms"]);
     let output = CommandOutput::new(command.env("REDLOCK_NODES", silent.url()).output().unwrap());
     assert_eq!(output.code, Some(3), "{output:?}");
     assert!(
@@ -251,7 +251,7 @@ fn invalid_arguments_are_usage_errors() {
         (&["lock", "", "10s"], "empty name"),
         (&["lock", "a"], "<TTL>"),
         (
-            &["lock", "a", "100ms", "--timeout", "100ms"],
+            &["lock", "a", "100ms", "--node-timeout", "100ms"],
             "node timeout",
         ),
         (&["unlock", "a", ""], "the token is empty"),
@@ -357,7 +357,11 @@ fn servers_can_use_tls() {
         &["lock", "a", "60s"][..],
         &["doctor", "--ttl", "1m", "--accept", "restarted"],
     ] {
-        let args: Vec<_> = args.iter().chain(&["--timeout", "10s"]).copied().collect();
+        let args: Vec<_> = args
+            .iter()
+            .chain(&["--node-timeout", "10s"])
+            .copied()
+            .collect();
         let output = cli
             .command(&args)
             .env("SSL_CERT_FILE", &trusted)
@@ -413,7 +417,7 @@ fn an_interrupted_acquire_is_released() {
         .iter()
         .for_each(|fake| fake.answer("SET", Answer::Silence));
     let urls = [cli.servers[0].url(), silent[0].url(), silent[1].url()];
-    let mut command = redlock(&["lock", "a", "10m", "--wait", "2m", "--timeout", "2m"]);
+    let mut command = redlock(&["lock", "a", "10m", "--wait", "2m", "--node-timeout", "2m"]);
     let mut waiter = RunningCommand::start(command.env("REDLOCK_NODES", urls.join(" ")));
     let has_key = || {
         cli.servers[0]

@@ -100,7 +100,7 @@ fn doctor_reports_a_pooler() {
     let server = Postgres::start().unwrap();
     server.sql(&run(&server.url(), &["sql"], 0).stdout).unwrap();
     let pooler = PgBouncer::start(&server).unwrap();
-    let report = run(&pooler.url(), &["doctor", "--timeout=3s"], 0).stdout;
+    let report = run(&pooler.url(), &["doctor", "--node-timeout=3s"], 0).stdout;
     assert_contains(&report, "risk [no-notifications]");
     assert_contains(&report, "because of a pooler");
 }

@@ -284,7 +284,7 @@ fn no_lock_is_left_if_the_command_cannot_run() {
         (&"not_acquired".into(), &75.into())
     );
     cli.servers.iter().for_each(|server| server.stop());
-    let output = cli.run(&["run", "a", "--timeout", "200ms", "--", "true"]);
+    let output = cli.run(&["run", "a", "--node-timeout", "200ms", "--", "true"]);
     cli.continue_servers();
     assert_eq!(output.code, Some(69), "{output:?}");
 }
@@ -608,7 +608,7 @@ fn a_command_is_not_started_if_the_lock_has_expired() {
     let urls: Vec<_> = proxies.iter().map(Proxy::url).collect();
     let mut command = cli.command(&["run", "report", "--ttl", "2s", "--grace", "100ms"]);
     command.args([
-        "--timeout",
+        "--node-timeout",
         "1500ms",
         "--",
         "touch",

@@ -15,7 +15,7 @@ pub(crate) const LONG: Duration = Duration::from_secs(60);
 
 /// A node timeout for a busy machine. It must be shorter than the TTL, which is 10 s by default in
 /// `doctor`.
-pub(crate) const LONG_TIMEOUT: &str = "--timeout=9s";
+pub(crate) const LONG_TIMEOUT: &str = "--node-timeout=9s";
 
 /// Runs `redlock` commands with several servers.
 pub(crate) struct TestCli {
@@ -37,7 +37,7 @@ impl TestCli {
         }
     }
 
-    /// Prepares a command with these servers and [`LONG_TIMEOUT`]. A `--timeout` in `args`
+    /// Prepares a command with these servers and [`LONG_TIMEOUT`]. A `--node-timeout` in `args`
     /// overrides it.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         self.with_default_timeout(&[&[LONG_TIMEOUT], args].concat())
@@ -172,7 +172,7 @@ impl CommandOutput {
     }
 }
 
-/// Prepares a command without servers, and with [`LONG_TIMEOUT`]. A `--timeout` in `args` overrides
+/// Prepares a command without servers, and with [`LONG_TIMEOUT`]. A `--node-timeout` in `args` overrides
 /// it.
 pub(crate) fn redlock(args: &[&str]) -> Command {
     isolated(&[&[LONG_TIMEOUT], args].concat())
