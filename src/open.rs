@@ -22,7 +22,8 @@ pub use self::store_kind::StoreKind;
 /// It connects when the first lock needs it, and again after a connection was lost. To find a wrong
 /// address or password earlier, call [`Redlock::check`]. For other settings, use [`builder`].
 ///
-/// Redis servers use the `redis` crate, or `fred` if only that feature is enabled.
+/// Redis servers use the `redis` crate. They use `fred` if only that client is enabled, or if only it
+/// has the features that the URL needs, such as TLS.
 ///
 /// # Errors
 ///
@@ -129,8 +130,15 @@ fn add_redis(builder: RedlockBuilder, url: &str, index: usize) -> Result<Redlock
     #[cfg(feature = "redis-rs")]
     use redlock_redis_rs::RedisNode as Node;
 
-    let node = Node::from_url(url).map_err(|error| error.at(index))?;
-    Ok(builder.node(node))
+    let node = Node::from_url(url);
+    // A program for `fred` must keep working if another crate enables `redis-rs`, but not its TLS.
+    #[cfg(all(feature = "fred", feature = "redis-rs"))]
+    if node.is_err()
+        && let Ok(node) = redlock_fred::FredNode::from_url(url)
+    {
+        return Ok(builder.node(node));
+    }
+    Ok(builder.node(node.map_err(|error| error.at(index))?))
 }
 
 #[cfg(not(any(feature = "fred", feature = "redis-rs")))]

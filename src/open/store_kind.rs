@@ -49,20 +49,13 @@ fn is_redis(scheme: &str) -> bool {
 /// Lists the schemes that [`open`](crate::open) accepts, without their synonyms.
 fn enabled_schemes() -> String {
     let has_redis = cfg!(any(feature = "redis-rs", feature = "fred"));
-    // With both clients, URLs use the `redis` crate.
-    let (has_tls, has_cluster, has_sentinel) = if cfg!(feature = "redis-rs") {
-        (
-            cfg!(feature = "redis-tls"),
-            cfg!(feature = "redis-cluster"),
-            cfg!(feature = "redis-sentinel"),
-        )
-    } else {
-        (
-            cfg!(any(feature = "fred-tls-ring", feature = "fred-tls-aws-lc")),
-            cfg!(feature = "fred-cluster"),
-            cfg!(feature = "fred-sentinel"),
-        )
-    };
+    let has_tls = cfg!(any(
+        feature = "redis-tls",
+        feature = "fred-tls-ring",
+        feature = "fred-tls-aws-lc"
+    ));
+    let has_cluster = cfg!(any(feature = "redis-cluster", feature = "fred-cluster"));
+    let has_sentinel = cfg!(any(feature = "redis-sentinel", feature = "fred-sentinel"));
     let schemes = [
         ("redis://", has_redis),
         ("rediss://", has_tls),

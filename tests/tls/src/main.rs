@@ -17,6 +17,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     check_missing_features();
     redlocks::open("redis://127.0.0.1")?;
     let opened = RedisNode::open(&url);
+    if cfg!(feature = "only-fred") {
+        opened.expect_err("the `redis` crate has no TLS");
+        return Ok(lock_with(redlocks::open(&url)?).await?);
+    }
     let leases = || KubernetesStore::new("https://127.0.0.1:6443", "shop", "account");
     if cfg!(any(feature = "ring", feature = "aws-lc")) {
         leases()?;
@@ -84,7 +88,10 @@ fn run_with_server() -> Result<(), Box<dyn Error>> {
 }
 
 async fn lock(node: impl LockNode) -> Result<(), redlocks::Error> {
-    let redlock = Redlock::builder().node(node).build()?;
+    lock_with(Redlock::builder().node(node).build()?).await
+}
+
+async fn lock_with(redlock: Redlock) -> Result<(), redlocks::Error> {
     redlock
         .lock("nightly-report")
         .timeout(Duration::from_secs(60))
