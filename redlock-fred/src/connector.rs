@@ -38,6 +38,7 @@ impl FromUrl for FredConnection {
             }
             #[cfg(not(feature = "sentinel"))]
             NodeUrl::Sentinel(_) => Err(UrlProblem::NoSentinel("fred-sentinel").into()),
+            _ => Err(UrlProblem::Scheme.into()),
         }
     }
 }
@@ -91,7 +92,7 @@ fn cluster_connector(urls: &[ServerUrl]) -> Result<SharedConnector<FredConnectio
     let first = config_from_url(urls.first().ok_or(UrlProblem::Missing)?)?;
     let hosts = urls.iter().filter_map(|url| match &url.address {
         ServerAddress::Host { host, port, .. } => Some((host, *port)),
-        ServerAddress::Socket(_) => None,
+        _ => None,
     });
     let server = ServerConfig::new_clustered(hosts.collect());
     Ok(Arc::new(ConfigConnector::new(Config { server, ..first })))
@@ -193,8 +194,7 @@ fn config_from_url(url: &ServerUrl) -> Result<Config, UrlProblem> {
             ServerAddress::Host { host, port, .. } => ServerConfig::new_centralized(host, *port),
             #[cfg(unix)]
             ServerAddress::Socket(path) => ServerConfig::new_unix_socket(path),
-            #[cfg(not(unix))]
-            ServerAddress::Socket(_) => return Err(UrlProblem::Scheme),
+            _ => return Err(UrlProblem::Scheme),
         },
         username: url.username.clone(),
         password: url.password.clone(),

@@ -12,8 +12,6 @@ use crate::time::StoreTime;
 /// `connect` and the methods of a connection run on the thread that renews all locks of the process.
 /// **They must neither block nor log.** The node waits five seconds for each of them. Then it
 /// cancels a method of a connection, but lets `connect` run on for up to five minutes.
-///
-/// This trait and [`RecordConnection`] are exempt from semantic versioning for now.
 #[async_trait]
 pub trait RecordStore: Send + Sync + 'static {
     /// The name of the store in errors and logs. It never changes, and contains no password.

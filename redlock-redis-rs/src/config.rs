@@ -100,6 +100,7 @@ impl RedisConfig {
             }
             #[cfg(not(feature = "sentinel"))]
             NodeUrl::Sentinel(_) => return Err(UrlProblem::NoSentinel("redis-sentinel").into()),
+            _ => return Err(UrlProblem::Scheme.into()),
         };
         if self.provider.is_some() {
             return Ok(Arc::new(ChangingLogin::new(connector)));
@@ -184,6 +185,7 @@ fn connection_info(url: &ServerUrl) -> Result<ConnectionInfo, UrlProblem> {
         },
         ServerAddress::Host { host, port, .. } => ConnectionAddr::Tcp(host, port),
         ServerAddress::Socket(path) => ConnectionAddr::Unix(path.into()),
+        _ => return Err(UrlProblem::Scheme),
     };
     let mut settings = RedisConnectionInfo::default().set_db(url.database.into());
     if url.resp3 {

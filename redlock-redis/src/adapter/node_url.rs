@@ -55,6 +55,7 @@ use super::{ServerUrl, UrlError, UrlProblem};
 /// If you must use sentinels, protect the data with [fencing
 /// tokens](redlock_core::Capability::Fencing).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum NodeUrl {
     /// One server.
     Server(ServerUrl),

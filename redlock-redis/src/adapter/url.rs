@@ -35,6 +35,7 @@ pub struct ServerUrl {
 
 /// The address of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ServerAddress {
     /// A host and a port.
     Host {

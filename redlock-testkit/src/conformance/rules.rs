@@ -22,6 +22,7 @@ pub struct Rule {
 
 /// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Finding {
     /// The node follows the rule.
     Holds,
