@@ -9,13 +9,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{
-    Failure,
-    client::LockClient,
-    clock::Instant,
-    series::Series,
-    worker::{Request, Worker},
-};
+use crate::{Failure, client::LockClient, clock::Instant, series::Series};
 
 /// Many workers compete for a resource at the same time.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -51,18 +45,8 @@ impl Contest {
         }
     }
 
-    /// Sends the contest to these workers, and waits until it has ended.
-    pub(crate) fn measure(self, workers: &mut [Worker]) -> Result<ContestResult, Failure> {
-        let end = self.until;
-        let request = Request::Contend(self);
-        workers
-            .iter_mut()
-            .try_for_each(|worker| worker.send(&request))?;
-        let attempts = workers
-            .iter()
-            .map(Worker::receive)
-            .collect::<Result<Vec<_>, _>>()?;
-        Ok(ContestResult::of(&attempts, end))
+    pub(crate) const fn end(&self) -> Instant {
+        self.until
     }
 
     /// Runs the tasks of one worker. Each repeatedly acquires, holds and releases the lock until
@@ -120,7 +104,7 @@ pub(crate) struct ContestResult {
 
 impl ContestResult {
     /// The result of a contest with these attempts of each process.
-    fn of(attempts: &[Vec<Attempt>], end: Instant) -> Self {
+    pub(crate) fn of(attempts: &[Vec<Attempt>], end: Instant) -> Self {
         let wait = |attempt: &Attempt| {
             let ended = attempt.held.map_or(end, |(from, _)| from);
             ended.since(attempt.started).as_secs_f64() * 1e3

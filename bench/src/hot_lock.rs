@@ -11,11 +11,11 @@ use crate::{
     Failure, Settings,
     case::{Setup, run_rounds},
     client::ClientKind,
-    contention::Contest,
+    contention::{Contest, ContestResult},
     free_lock, machine,
     report::{Report, Table, number, with_spread},
     series::Series,
-    worker::Worker,
+    worker::{Request, Worker},
 };
 
 pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
@@ -117,7 +117,7 @@ impl<'a> HotLockCase<'a> {
             .map(start)
             .collect::<Result<Vec<_>, _>>()?;
         let resource = format!("hot {} {}", self.clients, self.rounds.len());
-        let result = Contest::new(resource, 1, HOLD, length).measure(&mut workers)?;
+        let result = compete(Contest::new(resource, 1, HOLD, length), &mut workers)?;
         if result.overlaps > 0 {
             let name = &self.setup.name;
             return Err(format!("{name}: two processes held the lock at the same time").into());
@@ -146,6 +146,20 @@ impl<'a> HotLockCase<'a> {
     fn series(&self, figure: impl Fn(&HotLockRound) -> f64) -> Series {
         self.rounds.iter().map(figure).collect()
     }
+}
+
+/// Sends the contest to these workers, and waits until it has ended.
+fn compete(contest: Contest, workers: &mut [Worker]) -> Result<ContestResult, Failure> {
+    let end = contest.end();
+    let request = Request::Contend(contest);
+    workers
+        .iter_mut()
+        .try_for_each(|worker| worker.send(&request))?;
+    let attempts = workers
+        .iter()
+        .map(Worker::receive)
+        .collect::<Result<Vec<_>, _>>()?;
+    Ok(ContestResult::of(&attempts, end))
 }
 
 const CLIENTS: [usize; 3] = [4, 32, 80];

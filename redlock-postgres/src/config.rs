@@ -1,5 +1,8 @@
 //! The settings of a node.
 
+#[cfg(feature = "tokio-postgres")]
+mod server;
+
 use std::{sync::Arc, time::Duration};
 
 use redlock_core::ConfigError;
@@ -186,6 +189,3 @@ impl Source {
         }
     }
 }
-
-/// The name of the node's connections in `pg_stat_activity`, unless the user has set one.
-pub(crate) const APPLICATION_NAME: &str = "redlocks";

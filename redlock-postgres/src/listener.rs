@@ -34,9 +34,9 @@ use crate::{
     batcher::Batcher,
     channels::{Channel, ChannelGuard, Channels},
     client::{ClientError, Connector, ListeningConnection, PoolRules, within},
-    config::{APPLICATION_NAME, Settings},
+    config::Settings,
     messages::{Answer, FlaggedRow, Message},
-    table::DATABASE_ID,
+    table::{APPLICATION_NAME, DATABASE_ID},
     task::{Task, has_ended},
 };
 

@@ -21,9 +21,10 @@ use super::{
 };
 use crate::{
     client::{ClientError, Connection, Connector, ListeningConnection, PoolRules, within},
-    config::{APPLICATION_NAME, PostgresConfig},
+    config::PostgresConfig,
     fence::FenceTransaction,
     node::PostgresNode,
+    table::APPLICATION_NAME,
 };
 
 /// The node opens connections of its own with the pool's TLS settings, hooks and current

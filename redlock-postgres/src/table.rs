@@ -2,8 +2,6 @@
 
 use redlock_core::ConfigError;
 
-use crate::config::APPLICATION_NAME;
-
 /// A table whose name is safe to put into SQL.
 ///
 /// It always has a schema. Otherwise, roles with different search paths could use different tables,
@@ -74,6 +72,9 @@ impl Table {
             .replace("{application_name}", APPLICATION_NAME)
     }
 }
+
+/// The name of the node's connections in `pg_stat_activity`, unless the user has set one.
+pub(crate) const APPLICATION_NAME: &str = "redlocks";
 
 /// An expression that identifies a database on a running server.
 pub(crate) const DATABASE_ID: &str = "concat((extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, current_database())";

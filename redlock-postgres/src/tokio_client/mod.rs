@@ -29,10 +29,13 @@ use tokio_postgres::{
     error::SqlState, tls::MakeTlsConnect, types::Type,
 };
 
-pub(crate) use self::settings::ServerSettings;
 use self::{
     hosts::Endpoint,
     settings::{TlsMode, TlsSettings},
+};
+pub(crate) use self::{
+    settings::ServerSettings,
+    url::{Parameters, invalid},
 };
 use crate::client::{ClientError, Connection, Connector, ListeningConnection, within};
 

@@ -1,8 +1,8 @@
 //! The settings of a node that connects by itself.
 
-use std::{env, time::Duration};
+use std::time::Duration;
 
-use redlock_core::{ConfigError, Error};
+use redlock_core::ConfigError;
 use tokio_postgres::{
     Config,
     config::{SslMode, SslNegotiation},
@@ -14,88 +14,7 @@ use super::{
     hosts::Endpoint,
     url::{Parameters, invalid},
 };
-use crate::config::{APPLICATION_NAME, PostgresConfig, Source};
-
-/// With the feature `postgres` of `redlocks`.
-impl PostgresConfig {
-    /// Reads a URL such as `postgres://user:password@host:5432/database`, as `psql` does.
-    ///
-    /// Variables such as `PGHOST`, `PGPASSWORD` and `PGSSLMODE` supply what the URL leaves out. So
-    /// do `~/.pgpass` and the certificates in `~/.postgresql`. Use `sslmode=verify-full` to encrypt
-    /// the connection and verify the server.
-    ///
-    /// The URL can have the common parameters of libpq, and these:
-    ///
-    /// * `schema=NAME` and `table=NAME`.
-    /// * `pgbouncer=true` is the same as [`without_notifications`](Self::without_notifications).
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Config`] if the URL or a variable is invalid, or has an unsupported security setting
-    /// such as `sslcrl`. The message does not show the password.
-    pub fn new(url: impl AsRef<str>) -> Result<Self, Error> {
-        let parameters = Parameters::read(url.as_ref(), |key| env::var_os(key))?;
-        let mut config = ServerSettings::new(&parameters)?.into_config();
-        if let Some(schema) = parameters.get("schema") {
-            config = config.schema(schema);
-        }
-        if let Some(table) = parameters.get("table") {
-            config = config.table(table);
-        }
-        match parameters.get("pgbouncer") {
-            Some("true") => Ok(config.without_notifications()),
-            Some("false") | None => Ok(config),
-            Some(_) => Err(invalid("pgbouncer must be true or false").into()),
-        }
-    }
-
-    /// Verifies the server with these certificates in the PEM format, instead of `sslrootcert`. The
-    /// `sslmode` must be `require` or stricter. A pool has its own TLS settings, so with one, this
-    /// makes [`PostgresNode::new`](crate::PostgresNode::new) fail.
-    pub fn root_certificates(self, pem: impl Into<Vec<u8>>) -> Self {
-        self.with_certificates(|tls| tls.roots = Some(Pem::Text(pem.into())))
-    }
-
-    /// Shows this certificate to the server. It and its private key are in the PEM format. The
-    /// `sslmode` must be `require` or stricter.
-    pub fn client_certificate(self, chain: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
-        self.with_certificates(|tls| {
-            tls.certificate = Some(Pem::Text(chain.into()));
-            tls.key = Some(Pem::Text(key.into()));
-        })
-    }
-
-    fn with_certificates(mut self, set: impl FnOnce(&mut TlsSettings)) -> Self {
-        if let Source::Server(server) = &mut self.source {
-            set(&mut server.tls);
-            server.needs_tls = true;
-        } else {
-            let problem = "certificates were given for a pool: set them in the pool's own settings";
-            self.source = Source::Invalid(ConfigError::new(problem));
-        }
-        self
-    }
-}
-
-/// Like `tokio-postgres`, this reads no variables and no files. [`SslMode::Require`] verifies the
-/// certificate and the name of the server, as `sslmode=verify-full` does.
-impl From<Config> for PostgresConfig {
-    fn from(mut config: Config) -> Self {
-        if config.get_keepalives_idle() == Config::new().get_keepalives_idle() {
-            config.keepalives_idle(KEEPALIVE_TIME);
-        }
-        let mode = match config.get_ssl_mode() {
-            SslMode::Disable => TlsMode::Disable,
-            SslMode::Prefer => TlsMode::Prefer,
-            _ => TlsMode::VerifyFull,
-        };
-        let tls = TlsSettings {
-            mode,
-            ..TlsSettings::default()
-        };
-        ServerSettings::with(config, tls, PasswordFile::default()).into_config()
-    }
-}
+use crate::table::APPLICATION_NAME;
 
 #[derive(Clone)]
 pub(crate) struct ServerSettings {
@@ -143,7 +62,22 @@ impl ServerSettings {
         Err(ConfigError::new(problem))
     }
 
-    fn new(parameters: &Parameters) -> Result<Self, ConfigError> {
+    pub(crate) fn connect_timeout(&self) -> Option<Duration> {
+        self.config.get_connect_timeout().copied()
+    }
+
+    pub(crate) fn set_root_certificates(&mut self, pem: Vec<u8>) {
+        self.tls.roots = Some(Pem::Text(pem));
+        self.needs_tls = true;
+    }
+
+    pub(crate) fn set_client_certificate(&mut self, chain: Vec<u8>, key: Vec<u8>) {
+        self.tls.certificate = Some(Pem::Text(chain));
+        self.tls.key = Some(Pem::Text(key));
+        self.needs_tls = true;
+    }
+
+    pub(crate) fn new(parameters: &Parameters) -> Result<Self, ConfigError> {
         let mut config = parameters.client_config()?;
         if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
             // An empty name stands for the default host.
@@ -170,14 +104,23 @@ impl ServerSettings {
             needs_tls: false,
         }
     }
+}
 
-    fn into_config(self) -> PostgresConfig {
-        let timeout = self.config.get_connect_timeout().copied();
-        let config = PostgresConfig::with_source(Source::Server(Box::new(self)));
-        match timeout {
-            Some(timeout) => config.connect_timeout(timeout),
-            None => config,
+impl From<Config> for ServerSettings {
+    fn from(mut config: Config) -> Self {
+        if config.get_keepalives_idle() == Config::new().get_keepalives_idle() {
+            config.keepalives_idle(KEEPALIVE_TIME);
         }
+        let mode = match config.get_ssl_mode() {
+            SslMode::Disable => TlsMode::Disable,
+            SslMode::Prefer => TlsMode::Prefer,
+            _ => TlsMode::VerifyFull,
+        };
+        let tls = TlsSettings {
+            mode,
+            ..TlsSettings::default()
+        };
+        Self::with(config, tls, PasswordFile::default())
     }
 }
 

@@ -12,11 +12,11 @@ use tokio_postgres::Config;
 use super::describe;
 
 /// Values by the names that libpq gives them.
-pub(super) struct Parameters(BTreeMap<&'static str, String>);
+pub(crate) struct Parameters(BTreeMap<&'static str, String>);
 
 impl Parameters {
     /// Reads a URL. `variable` looks up the environment variables for what the URL leaves out.
-    pub(super) fn read(
+    pub(crate) fn read(
         url: &str,
         variable: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, ConfigError> {
@@ -41,7 +41,7 @@ impl Parameters {
         Ok(parameters)
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 
@@ -138,7 +138,7 @@ impl Parameters {
     }
 }
 
-pub(super) fn invalid(reason: &str) -> ConfigError {
+pub(crate) fn invalid(reason: &str) -> ConfigError {
     ConfigError::new(format!("the PostgreSQL URL is invalid: {reason}"))
 }
 
