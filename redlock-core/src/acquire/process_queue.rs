@@ -119,7 +119,12 @@ impl ProcessWaiter {
         self.attempted_at = self.acquisition.nodes().now();
         let options = AttemptOptions {
             ticket: self.ticket(),
-            split_timeout: Some(self.acquisition.nodes().rtt.split_timeout(self.split_votes)),
+            split_timeout: Some(
+                self.acquisition
+                    .nodes()
+                    .rtt
+                    .take_split_timeout(self.split_votes),
+            ),
             priority: mem::replace(&mut self.priority, Priority::Normal),
         };
         let result = attempt(&self.acquisition.locks, &self.acquisition.spec, options).await;

@@ -46,7 +46,8 @@ impl Waiter {
                 local_lock = self.wait_for_release().await;
             }
             let time_left = wait_ends.map_or(node_timeout, |end| end.since(nodes.now()));
-            let split_timeout = may_retry.then(|| nodes.rtt.split_timeout(splits).min(time_left));
+            let split_timeout =
+                may_retry.then(|| nodes.rtt.take_split_timeout(splits).min(time_left));
             let report = match self.attempt(split_timeout).await {
                 Ok(guard) => {
                     if let Some(local_lock) = local_lock {

@@ -29,7 +29,7 @@ impl Waiter {
             Entered::Queued(task) => return self.wait(Entered::Queued(task), None).await,
         };
         let result = {
-            let attempt = pin!(self.attempt(Some(self.nodes().rtt.split_timeout(0))));
+            let attempt = pin!(self.attempt(Some(self.nodes().rtt.take_split_timeout(0))));
             self.run_step(local_lock.watched(attempt)).await
         };
         match result {

@@ -43,8 +43,8 @@ impl RttEstimate {
     ///
     /// That doubles with each earlier one, because those nodes may be slow and needed. But unless
     /// one has answered late, it stays short: they may hang, and attempts that wait for long would
-    /// keep blocking each other.
-    pub(crate) fn split_timeout(&self, split_votes: u32) -> Duration {
+    /// keep blocking each other. A long timeout uses up the record of that late answer.
+    pub(crate) fn take_split_timeout(&self, split_votes: u32) -> Duration {
         let timeout = self.round_trip().max(Duration::from_millis(1)) * (2 << split_votes.min(16));
         let short = self.reservation();
         if timeout <= short || self.has_slow_node.swap(false, Ordering::Relaxed) {

@@ -29,6 +29,9 @@ use crate::types::{KeyState, Notification, Resource, ResourceSet, Ticket, Token}
 /// report the feature in [`info`](Self::info). For a store with compare-and-swap, the crate
 /// `redlock-records` does all of that.
 ///
+/// To stay short, this example ignores the TTL. **A real node must let each lock expire**, or a holder
+/// that crashes blocks all others forever. `examples/custom_node.rs` in the repository is complete.
+///
 /// ```
 /// use std::{collections::HashMap, sync::Mutex};
 ///
