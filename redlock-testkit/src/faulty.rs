@@ -21,7 +21,8 @@ pub use self::fault::{Fault, RequestKind};
 
 /// A node with configured failures: from a script, or by a rule.
 ///
-/// It wraps any node, including those of real servers.
+/// It wraps any node, including those of real servers. Clones share that node, the script and the
+/// rule, so a test can keep one clone, and give another to the builder.
 ///
 /// Each call gets its [`Fault`] from the first of these that has one:
 ///
@@ -32,37 +33,41 @@ pub use self::fault::{Fault, RequestKind};
 /// [`SimCluster`](crate::SimCluster), such requests still arrive.
 ///
 /// ```
-/// use std::time::Duration;
+/// use redlocks::Redlock;
+/// use redlocks::testkit::{Fault, FaultyNode, MemoryNode, RequestKind};
 ///
-/// use redlocks::node::{Resource, Token, Ttl};
-/// use redlocks::testkit::{Fault, FaultyNode, MemoryNode, NodeExt, RequestKind, SimRuntime};
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> Result<(), redlocks::Error> {
+/// let node = FaultyNode::new(MemoryNode::named("a"));
+/// let redlock = Redlock::builder().node(node.clone()).build()?;
 ///
-/// let sim = SimRuntime::new(1);
-/// let memory = MemoryNode::new("a", sim.shared());
-/// let node = FaultyNode::new(memory.clone(), sim.shared());
 /// node.script(RequestKind::Acquire, [Fault::LoseReply]);
-///
-/// let orders = Resource::new("orders")?;
-/// let token = Token::from_bytes(*b"t")?;
-/// let ttl = Ttl::new(Duration::from_secs(10))?;
-/// assert!(sim.block_on(node.acquire(&orders, &token, ttl)).is_err());
-/// assert_eq!(memory.keys().len(), 1, "but the node has granted it");
-/// # Ok::<(), redlock_core::Error>(())
+/// assert!(redlock.lock("orders").try_acquire().await.is_err());
+/// redlock.lock("orders").await?.release().await; // the script has ended
+/// # Ok(())
+/// # }
 /// ```
 pub struct FaultyNode<N> {
-    inner: N,
+    inner: Arc<N>,
     runtime: Arc<dyn Runtime>,
-    plan: Mutex<FaultPlan>,
+    plan: Arc<Mutex<FaultPlan>>,
 }
 
 impl<N: LockNode> FaultyNode<N> {
+    /// Wraps a node, initially without faults. Delays use tokio's clock, which a test can pause.
+    #[cfg(feature = "tokio")]
+    #[must_use]
+    pub fn new(inner: N) -> Self {
+        Self::with_runtime(inner, Arc::new(redlock_core::TokioRuntime::new()))
+    }
+
     /// Wraps a node, initially without faults. Delays use the timers of `runtime`.
     #[must_use]
-    pub fn new(inner: N, runtime: Arc<dyn Runtime>) -> Self {
+    pub fn with_runtime(inner: N, runtime: Arc<dyn Runtime>) -> Self {
         Self {
-            inner,
+            inner: Arc::new(inner),
             runtime,
-            plan: Mutex::default(),
+            plan: Arc::default(),
         }
     }
 
@@ -88,7 +93,7 @@ impl<N: LockNode> FaultyNode<N> {
 
     /// The wrapped node.
     #[must_use]
-    pub const fn inner(&self) -> &N {
+    pub fn inner(&self) -> &N {
         &self.inner
     }
 
@@ -225,6 +230,16 @@ impl<N: LockNode> LockNode for FaultyNode<N> {
         let call = || self.inner.reset(resource);
         self.with_fault(RequestKind::Reset, resource, None, call)
             .await
+    }
+}
+
+impl<N> Clone for FaultyNode<N> {
+    fn clone(&self) -> Self {
+        Self {
+            inner: Arc::clone(&self.inner),
+            runtime: Arc::clone(&self.runtime),
+            plan: Arc::clone(&self.plan),
+        }
     }
 }
 

@@ -19,7 +19,7 @@ impl Nodes {
         let node = |index| {
             let label = char::from(b'a' + index).to_string();
             let memory = MemoryNode::new(label, Arc::clone(&runtime));
-            Arc::new(FaultyNode::new(memory, Arc::clone(&runtime)))
+            Arc::new(FaultyNode::with_runtime(memory, Arc::clone(&runtime)))
         };
         Self((0..count).map(node).collect(), Arc::new(SimRandom::new(0)))
     }

@@ -1,6 +1,6 @@
 //! The default settings for Kubernetes, on a node in memory and in virtual time.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind};
 use redlocks::{
@@ -10,7 +10,6 @@ use redlocks::{
         Capability, KeyState, LockNode, NodeError, NodeInfo, Reply, Request, Resource, async_trait,
     },
     records::RecordStore,
-    runtime::TokioRuntime,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -82,16 +81,15 @@ async fn a_job_gets_the_longer_of_both_defaults() {
 /// A node in memory that describes itself as the real store does.
 #[derive(Clone, Debug)]
 struct ApiServer {
-    node: Arc<FaultyNode<MemoryNode>>,
+    node: FaultyNode<MemoryNode>,
     info: NodeInfo,
 }
 
 impl ApiServer {
     fn new() -> Self {
         let store = KubernetesStore::open("kubernetes://shop?server=http://127.0.0.1:1").unwrap();
-        let memory = MemoryNode::cluster(1).remove(0);
         Self {
-            node: Arc::new(FaultyNode::new(memory, Arc::new(TokioRuntime::new()))),
+            node: FaultyNode::new(MemoryNode::named("a")),
             info: store.info().with(Capability::Fencing),
         }
     }

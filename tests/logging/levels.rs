@@ -10,7 +10,6 @@ use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind, SimRandom};
 use redlocks::{
     Redlock, Renewal,
     node::{Delivery, FailureKind, Resource},
-    runtime::TokioRuntime,
 };
 use tokio::time::sleep;
 use tracing::{Event, Subscriber, field::Field, level_filters::LevelFilter};
@@ -144,7 +143,7 @@ fn an_election_that_ends_with_an_error_is_one_warning() {
 #[test]
 fn a_spawned_election_logs_a_lasting_mistake_but_not_each_try() {
     let lines = log(LevelFilter::INFO, async |nodes, _| {
-        let node = FaultyNode::new(nodes[0].clone(), Arc::new(TokioRuntime::new()));
+        let node = FaultyNode::new(nodes[0].clone());
         node.rule(|_, _| Fault::Fail {
             kind: FailureKind::Misconfigured,
             delivery: Delivery::NotSent,
@@ -223,7 +222,7 @@ fn a_flapping_node_is_logged_once_a_minute_and_a_short_outage_not_at_all() {
 #[test]
 fn a_holder_reports_a_node_that_answers_but_stores_no_key() {
     let lines = log(LevelFilter::INFO, async |nodes, _| {
-        let full = FaultyNode::new(nodes[2].clone(), Arc::new(TokioRuntime::new()));
+        let full = FaultyNode::new(nodes[2].clone());
         full.script(RequestKind::Acquire, vec![Fault::LoseRequest; 100]);
         let redlock = Redlock::builder()
             .nodes(nodes[..2].to_vec())
@@ -245,7 +244,7 @@ fn a_node_whose_writes_fail_or_are_too_slow_is_not_back_after_a_read() {
     };
     for fault in [failure, Fault::DelayRequest(Duration::from_secs(3))] {
         let lines = log(LevelFilter::INFO, async |nodes, _| {
-            let node = FaultyNode::new(nodes[0].clone(), Arc::new(TokioRuntime::new()));
+            let node = FaultyNode::new(nodes[0].clone());
             let start = tokio::time::Instant::now();
             node.rule(move |kind, _| match (kind, start.elapsed().as_secs()) {
                 (RequestKind::Acquire | RequestKind::Release, ..200) => fault,
@@ -269,7 +268,7 @@ fn a_node_whose_writes_fail_or_are_too_slow_is_not_back_after_a_read() {
 #[test]
 fn an_election_reports_failing_acquires_although_other_requests_are_answered() {
     let lines = log(LevelFilter::INFO, async |nodes, _| {
-        let full = FaultyNode::new(nodes[0].clone(), Arc::new(TokioRuntime::new()));
+        let full = FaultyNode::new(nodes[0].clone());
         let start = tokio::time::Instant::now();
         full.rule(move |kind, _| match (kind, start.elapsed().as_secs()) {
             (RequestKind::Acquire, 1..200) => Fault::Fail {

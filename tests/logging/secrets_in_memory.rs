@@ -6,7 +6,7 @@ use futures::{FutureExt, StreamExt};
 use redlock_testkit::{
     CacheFault, Fault, FaultyNode, MemoryCache, MemoryNode, RequestKind, SimRandom,
 };
-use redlocks::{Error, Redlock, Renewal, Retry, node::Resource, runtime::TokioRuntime};
+use redlocks::{Error, Redlock, Renewal, Retry, node::Resource};
 use redlocks_tests::{FLUSH_LIMIT, secrets::Transcript};
 use tokio::time::{advance, sleep, timeout};
 use tracing::subscriber::DefaultGuard;
@@ -251,7 +251,7 @@ struct Setup {
 
 impl Setup {
     fn new() -> Self {
-        let faulty = |node| Arc::new(FaultyNode::new(node, Arc::new(TokioRuntime::new())));
+        let faulty = |node| Arc::new(FaultyNode::new(node));
         let transcript = Transcript::default();
         Self {
             nodes: MemoryNode::cluster(3).into_iter().map(faulty).collect(),

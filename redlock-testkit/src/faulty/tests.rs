@@ -20,7 +20,7 @@ fn fixture() -> FaultyNodeTest {
     let sim = SimRuntime::new(0);
     let memory = MemoryNode::new("a", sim.shared());
     FaultyNodeTest {
-        node: FaultyNode::new(memory.clone(), sim.shared()),
+        node: FaultyNode::with_runtime(memory.clone(), sim.shared()),
         memory,
         sim,
         resource: Resource::new("r").unwrap(),

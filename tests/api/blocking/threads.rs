@@ -304,7 +304,7 @@ fn threads_of_one_reentrant_owner_share_the_lock() {
 fn with_one_slow_release(delay: Duration) -> (Nodes, Redlock) {
     let nodes = Nodes::new();
     let runtime: Arc<dyn Runtime> = Arc::new(TokioRuntime::new());
-    let node = |node: &MemoryNode| FaultyNode::new(node.clone(), Arc::clone(&runtime));
+    let node = |node: &MemoryNode| FaultyNode::with_runtime(node.clone(), Arc::clone(&runtime));
     let faulty: Vec<_> = nodes.all().map(node).collect();
     faulty[2].rule(move |operation, _| match operation {
         RequestKind::Release => Fault::DelayRequest(delay),

@@ -228,7 +228,7 @@ impl SimRun {
 
 /// The node behind the link. It refuses releases if the scenario requires that.
 fn node(link: SimLink, client: &SimClient, settings: &Settings) -> FaultyNode<SimLink> {
-    let node = FaultyNode::new(link, client.shared());
+    let node = FaultyNode::with_runtime(link, client.shared());
     if settings.broken == Some(BrokenAssumption::ReleasesAreExecuted) {
         node.rule(|kind, _| match kind {
             RequestKind::Release => Fault::Refuse,
