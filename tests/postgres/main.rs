@@ -16,6 +16,7 @@
 //! | `row_versions` | long snapshots, and updates that race with a request |
 //! | `transactions` | the statement that protects a transaction of the holder |
 //! | `counter` | the same, with processes that are frozen and a server that is killed |
+//! | `rollout` | the book's leader that also holds an advisory lock |
 //! | `with_redis` | moving from Redis to PostgreSQL |
 //! | `web_handler` | the example for axum, with a client that hangs up |
 //! | `harness` | the test servers themselves |
@@ -33,6 +34,7 @@ mod failover;
 mod harness;
 mod neighbours;
 mod outages;
+mod rollout;
 mod row_versions;
 mod setup_script;
 mod sqlx_0_8;

@@ -1,0 +1,38 @@
+use std::time::Duration;
+
+use redlocks::{Error, Redlock, recipes::Term};
+use sqlx::{Connection, PgConnection};
+use tokio::time::{sleep, timeout};
+
+const PAUSE: Duration = Duration::from_secs(1);
+const LIMIT: Duration = Duration::from_secs(2);
+
+async fn take_part(redlock: &Redlock, url: &str) -> Result<(), Error> {
+    let body = async |term: Term| {
+        if let Err(error) = lead_with_both_locks(url, term).await {
+            eprintln!("stepping down: {error}");
+        }
+    };
+    redlock.leader("scheduler").run(body).await
+}
+
+async fn lead_with_both_locks(url: &str, term: Term) -> anyhow::Result<()> {
+    // This connection is not from a pool, so dropping it releases the advisory lock.
+    let mut connection = timeout(5 * LIMIT, PgConnection::connect(url)).await??;
+    let try_lock = || sqlx::query_scalar::<_, bool>("SELECT pg_try_advisory_lock(42)");
+    while !timeout(LIMIT, try_lock().fetch_one(&mut connection)).await?? {
+        sleep(PAUSE).await;
+    }
+    tokio::select! {
+        result = lead(term) => result,
+        result = watch(&mut connection) => result,
+    }
+}
+
+/// Fails when the connection has ended or gone silent. The advisory lock may then be gone.
+async fn watch(connection: &mut PgConnection) -> anyhow::Result<()> {
+    loop {
+        sleep(PAUSE).await;
+        timeout(LIMIT, connection.ping()).await??;
+    }
+}
