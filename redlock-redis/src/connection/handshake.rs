@@ -22,8 +22,6 @@ use crate::{
 pub(crate) struct ServerInfo {
     pub(crate) id: Option<ServerId>,
     pub(crate) may_evict: bool,
-    /// How long the first round trip of the handshake has taken. Zero for a cluster.
-    pub(super) answer_time: Duration,
     /// The time of the handshake and the server's uptime at that time. Only set for a server that
     /// loses its locks in a restart.
     volatile_uptime: Option<(Instant, Duration)>,
@@ -62,9 +60,7 @@ pub(crate) async fn handshake<C: Connection>(
         address: None,
         key: keys::CHECK.to_owned(),
     };
-    let started = Instant::now();
     let (info, obstacle) = server.greet().await?;
-    let answer_time = started.elapsed();
     let is_moved = |error: &ServerError| error.code() == "MOVED";
     // Valkey has another name for this field.
     match field(&info, "redis_mode").or_else(|| field(&info, "server_mode")) {
@@ -84,7 +80,6 @@ pub(crate) async fn handshake<C: Connection>(
     server.check(&info, obstacle, config).await?;
     Ok(ServerInfo {
         id: server_id(&info),
-        answer_time,
         may_evict: eviction_policy(&info).is_some(),
         volatile_uptime: volatile_uptime(&info).map(|uptime| (Instant::now(), uptime)),
     })

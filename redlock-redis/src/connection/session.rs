@@ -38,23 +38,12 @@ pub(crate) struct Session<C> {
     unanswered: watch::Sender<String>,
     /// Whether the server has stopped answering. Commands then fail at once.
     is_silent: AtomicBool,
-    /// Whether every handshake on this connection has taken longer than [`QUICK_CHECK`].
-    is_slow: AtomicBool,
     /// The requests that wait for a check after a long idle time.
     waiting: mpsc::UnboundedSender<WaitingRequest>,
 }
 
 /// Gets a message if the connection is kept. Otherwise, it is dropped.
 type WaitingRequest = oneshot::Sender<()>;
-
-/// Whether the node timeout is running while a caller waits for its session.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Urgency {
-    /// It is not, as before an acquire.
-    Connecting,
-    /// It is, as for a renewal or a release.
-    Request,
-}
 
 /// The cell for a node's current session.
 pub(crate) type LazySession<C> = LazyConnection<Arc<Session<C>>>;
@@ -84,7 +73,6 @@ pub(crate) async fn run<C: Connection>(
     };
     let (session, waiting) = Session::new(opened.connection);
     let session = Arc::new(session);
-    session.record_handshake(&info);
     checked(info);
     // Subscribe first, so that no timeout is missed.
     let unanswered = session.unanswered.subscribe();
@@ -109,7 +97,6 @@ impl<C: Connection> Session<C> {
             used: Notify::new(),
             unanswered: watch::Sender::default(),
             is_silent: AtomicBool::new(false),
-            is_slow: AtomicBool::new(true),
             waiting,
         };
         (session, receiver)
@@ -154,27 +141,28 @@ impl<C: Connection> Session<C> {
     }
 
     /// Checks a connection that has been idle. Returns whether it can still be used.
-    pub(crate) async fn wake(&self, config: &Config<C>, urgency: Urgency) -> bool {
+    pub(crate) async fn wake(&self, config: &Config<C>) -> bool {
+        let is_usable =
+            self.is_open().await && (!self.may_be_stale(config) || self.passes_check(config).await);
+        if is_usable {
+            self.record_use(self.age());
+        }
+        is_usable
+    }
+
+    /// Whether the connection is open, as far as its library knows. This sends nothing.
+    pub(crate) async fn is_open(&self) -> bool {
         // Let the library's task run. If the runtime was paused, it may not have seen the socket
         // close.
         for _ in 0..3 {
             yield_now().await;
         }
-        if self.connection.is_closed() {
-            return false;
-        }
-        // On a slow server, the check would use up the time that the request needs.
-        let has_time = urgency == Urgency::Connecting || !self.is_slow.load(Ordering::Relaxed);
-        if has_time && self.may_be_stale(config) && !self.passes_check(config).await {
-            return false;
-        }
-        self.record_use(self.age());
-        true
+        !self.connection.is_closed()
     }
 
     /// Whether the connection needs a check after its idle time. The client of a cluster has many
     /// connections, and [`until_dead`](Self::until_dead) already watches a silent one.
-    fn may_be_stale(&self, config: &Config<C>) -> bool {
+    pub(crate) fn may_be_stale(&self, config: &Config<C>) -> bool {
         let idle = self
             .age()
             .saturating_sub(self.last_use.load(Ordering::Relaxed));
@@ -191,11 +179,6 @@ impl<C: Connection> Session<C> {
         // The runtime of the session's task may not be running.
         let limit = config.connect_timeout.saturating_add(2 * QUICK_CHECK);
         !matches!(timeout(limit, is_kept).await, Ok(Err(_)))
-    }
-
-    fn record_handshake(&self, info: &ServerInfo) {
-        self.is_slow
-            .fetch_and(info.answer_time > QUICK_CHECK, Ordering::Relaxed);
     }
 
     fn record_use(&self, age: u64) {
@@ -229,10 +212,7 @@ impl<C: Connection> Session<C> {
             sleep(CHECK_INTERVAL).await;
             self.used.notified().await;
             match within(config.connect_timeout, handshake(&self.connection, config)).await {
-                Ok(info) => {
-                    self.record_handshake(&info);
-                    checked(info);
-                }
+                Ok(info) => checked(info),
                 Err(error) if error.is_timeout() => {}
                 // One server of the cluster is down, and the client still serves the others.
                 Err(error) if error.ends_connection() && config.connector.is_cluster() => {}
@@ -294,8 +274,8 @@ impl<C: Connection> Session<C> {
     }
 }
 
-/// Whether an idle connection must be replaced. No command is on its way, so those on a new
-/// connection can overtake none.
+/// Whether an idle connection must be replaced. No acquire is on its way, so a release on a new
+/// connection cannot overtake one.
 ///
 /// A late answer alone proves nothing. The server may be slow, and a new login may be impossible,
 /// for example after a change of the password. So a new connection must be ready first.
@@ -349,7 +329,7 @@ const IDLE: Duration = Duration::from_millis(100);
 const LONG_IDLE: Duration = Duration::from_secs(30);
 
 /// If the check of an idle connection takes longer, a new one is tried. After a second, a renewal
-/// that waits for the check would count as late.
+/// on a stale connection would count as late.
 const QUICK_CHECK: Duration = Duration::from_millis(750);
 
 /// The connection for late renewals is closed after one to two times this period without a request.

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use redlock_core::{LockNode, Redlock, Renewal, Vote};
-use redlock_testkit::NodeExt;
+use redlock_core::{Guard, LockNode, Redlock, ReleaseOutcome, Renewal};
 use redlocks_tests::{
     Adapter,
     adapter::PATIENCE,
@@ -16,7 +15,7 @@ use tokio::time;
 
 use crate::{
     connections::kind::{Kind, Timeouts},
-    helpers::{HOUR, resource, token, ttl, until, votes},
+    helpers::{HOUR, exists, has_ttl, resource, until, votes},
 };
 
 each_adapter!(a_silent_connection_costs_no_try);
@@ -114,33 +113,60 @@ async fn a_stall_during_the_check_does_not_end_the_connection(adapter: Adapter) 
     assert_eq!(server.connections().unwrap(), connections);
 }
 
-each_adapter!(
-    #[ignore = "slow"]
-    a_renewal_on_a_distant_server_does_not_wait_for_a_check
-);
-async fn a_renewal_on_a_distant_server_does_not_wait_for_a_check(adapter: Adapter) {
+each_adapter!(an_extension_and_a_release_do_not_wait_for_a_slow_check);
+async fn an_extension_and_a_release_do_not_wait_for_a_slow_check(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
-    proxy.set(Direction::Replies, Flow::Delay(SLOW));
-    let node = adapter.open(&proxy.url());
-    let name = resource("r");
-    let mine = token("mine");
-    node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
-    let checks = server.calls("del").unwrap();
+    let mut guard = hold(adapter.open(&proxy.url())).await;
+    // No reply arrives until the server has executed the request.
+    let answer_when = async |is_executed: fn(&Server) -> bool| {
+        until(PATIENCE / 2, async || is_executed(&server)).await;
+        proxy.set(Direction::Replies, Flow::Pass);
+    };
     stay_idle().await;
-    let vote = node.extend(&name, &mine, ttl(HOUR)).await;
-    assert_eq!(vote.unwrap(), Vote::granted());
-    assert_eq!(server.calls("del").unwrap(), checks);
+    proxy.set(Direction::Replies, Flow::Hold);
+    let answer = answer_when(|server| has_ttl(server, "job", 2 * HOUR));
+    tokio::join!(guard.extend(TWO_HOURS), answer).0.unwrap();
+
+    stay_idle().await;
+    proxy.set(Direction::Replies, Flow::Hold);
+    let answer = answer_when(|server| !exists(server, "job"));
+    tokio::join!(guard.release(), answer).0.check().unwrap();
+}
+
+each_adapter!(a_stale_connection_costs_no_extension_and_no_release);
+async fn a_stale_connection_costs_no_extension_and_no_release(adapter: Adapter) {
+    for fault in [Proxy::freeze, reset_at_next_use] {
+        let server = Server::start().unwrap();
+        let proxy = Proxy::start(&server).unwrap();
+        let mut guard = hold(adapter.open(&proxy.url())).await;
+        fault(&proxy);
+        stay_idle().await;
+        guard.extend(TWO_HOURS).await.unwrap();
+        fault(&proxy);
+        stay_idle().await;
+        assert!(guard.release().await.is_released());
+    }
+}
+
+each_adapter!(a_release_that_was_executed_twice_reports_no_loss);
+async fn a_release_that_was_executed_twice_reports_no_loss(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = Proxy::start(&server).unwrap();
+    let guard = hold(adapter.open(&proxy.url())).await;
+    proxy.when_request_has("*", Direction::Replies, Flow::Lose);
+    stay_idle().await;
+    assert_eq!(guard.release().await.outcome(), ReleaseOutcome::Unknown);
+    assert!(!exists(&server, "job"));
 }
 
 each_adapter!(a_lock_is_extended_and_released_on_a_server_that_is_out_of_memory);
 async fn a_lock_is_extended_and_released_on_a_server_that_is_out_of_memory(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let lock = client(adapter.node(&server)).lock("job");
-    let mut guard = lock.renewal(Renewal::off()).await.unwrap();
+    let mut guard = hold(adapter.node(&server)).await;
     server.fill_memory().unwrap();
     stay_idle().await;
-    guard.extend(Duration::from_millis(2 * HOUR)).await.unwrap();
+    guard.extend(TWO_HOURS).await.unwrap();
     stay_idle().await;
     assert!(guard.release().await.is_released());
 }
@@ -156,6 +182,14 @@ async fn assert_try_succeeds(node: impl LockNode, event: impl FnOnce()) {
     event();
     stay_idle().await;
     try_lock().await;
+}
+
+async fn hold(node: impl LockNode) -> Guard {
+    client(node)
+        .lock("job")
+        .renewal(Renewal::off())
+        .await
+        .unwrap()
 }
 
 fn client(node: impl LockNode) -> Redlock {
@@ -183,6 +217,8 @@ fn server_with_user(rules: &[&str]) -> Server {
 fn with_login(proxy: &Proxy) -> String {
     proxy.url().replace("://", "://app:old@")
 }
+
+const TWO_HOURS: Duration = Duration::from_millis(2 * HOUR);
 
 /// Longer than the 750 ms after which the node tries a new connection.
 const SLOW: Duration = Duration::from_millis(1000);
