@@ -10,8 +10,7 @@ use std::{
 use redlock_core::locked;
 
 /// The name of a channel, which is safe to put into SQL.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
-#[display("\"{_0}\"")]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Channel(Arc<str>);
 
 impl Channel {
@@ -65,19 +64,28 @@ impl Channels {
     /// Returns the statements for the changes since the last call. If they fail, the connection must
     /// not be used any more.
     pub(crate) fn take_statements(&mut self) -> String {
-        let listen = |channel| format!("LISTEN {channel};");
-        let mut statements: String = self.new.drain(..).map(listen).collect();
+        let (new, unused) = self.take_changes();
+        if new.is_empty() && unused.is_empty() {
+            return String::new();
+        }
+        include_str!("listen.sql")
+            .replace("{new}", &new.join(","))
+            .replace("{unused}", &unused.join(","))
+    }
+
+    /// Returns the channels to listen on, and those to leave after that.
+    fn take_changes(&mut self) -> (Vec<Channel>, Vec<Channel>) {
         let dropped = mem::take(&mut *locked(&self.dropped));
+        let mut unused = Vec::new();
         for channel in dropped {
             if let Entry::Occupied(mut users) = self.users.entry(channel) {
                 *users.get_mut() -= 1;
                 if *users.get() == 0 {
-                    let (unused, _) = users.remove_entry();
-                    statements += &format!("UNLISTEN {unused};");
+                    unused.push(users.remove_entry().0);
                 }
             }
         }
-        statements
+        (mem::take(&mut self.new), unused)
     }
 }
 
@@ -96,7 +104,7 @@ mod tests {
 
     #[test]
     fn names_that_could_change_the_sql_are_rejected() {
-        for name in ["", "a\"", "a;", "a b", "a\0", "é", &"a".repeat(53)] {
+        for name in ["", "a\"", "a'", "a,b", "a b", "a\0", "é", &"a".repeat(53)] {
             assert_eq!(Channel::of_lock(name), None, "{name}");
         }
     }
@@ -104,19 +112,18 @@ mod tests {
     #[test]
     fn a_channel_is_left_after_its_last_user() {
         let lock = Channel::of_lock("a").unwrap();
+        let ticket = lock.for_ticket(7);
         let mut channels = Channels::default();
-        let first = [lock.clone(), lock.for_ticket(7)].map(|channel| channels.add(channel));
-        assert_eq!(
-            channels.take_statements(),
-            r#"LISTEN "a";LISTEN "a_0000000007";"#
-        );
+        let both = [lock.clone(), ticket.clone()];
+        let first = both.clone().map(|channel| channels.add(channel));
+        assert_eq!(channels.take_changes(), (both.into(), vec![]));
         drop(first);
         let second = channels.add(lock.clone());
-        assert_eq!(channels.take_statements(), r#"UNLISTEN "a_0000000007";"#);
+        assert_eq!(channels.take_changes(), (vec![], vec![ticket]));
         assert_eq!(channels.take_statements(), "");
         drop(second);
-        assert_eq!(channels.take_statements(), r#"UNLISTEN "a";"#);
-        drop(channels.add(lock));
-        assert_eq!(channels.take_statements(), r#"LISTEN "a";UNLISTEN "a";"#);
+        assert_eq!(channels.take_changes(), (vec![], vec![lock.clone()]));
+        drop(channels.add(lock.clone()));
+        assert_eq!(channels.take_changes(), (vec![lock.clone()], vec![lock]));
     }
 }

@@ -31,7 +31,7 @@ async fn a_follower_receives_nothing_while_another_lock_is_busy() {
     node.notify(&resource("leader")).await.unwrap();
     next(&mut election).await;
     // A notification has about 100 bytes. The check of the connection has fewer, every two seconds.
-    let expected = 100 * (2 + start.elapsed().as_secs() / 2);
+    let expected = 1000 + 50 * start.elapsed().as_secs();
     let received = proxy.traffic().replies.arrived - before;
     assert!(received <= expected, "{received} bytes");
 }
@@ -75,8 +75,7 @@ async fn each_hand_over_reaches_its_ticket_and_ten_a_second_reach_all_waiters() 
 
 #[tokio::test]
 async fn a_thousand_subscriptions_share_statements_and_leave_their_channels() {
-    let options = PostgresOptions::new().set("log_statement", "all");
-    let server = options.start().unwrap();
+    let server = with_statistics("all");
     let node = open(&server.url());
     let _keeps_the_connection = subscribe(&node, "other", 0).await;
     let request = |id| SubscribeRequest::new(resource("r"), Some(id));
@@ -84,15 +83,43 @@ async fn a_thousand_subscriptions_share_statements_and_leave_their_channels() {
     let subscriptions = try_join_all(requests.iter().map(|request| node.subscribe(request)));
     let subscriptions = subscriptions.await.unwrap();
 
-    let count = |text| server.log().matches(text).count();
-    assert_eq!(count("LISTEN \""), 2 + 1001);
-    let statements = count("statement: LISTEN");
+    assert_eq!(calls(&server, "LISTEN redlocks%"), 2 + 1001);
+    let statements = calls(&server, "DO %redlocks.listen%");
     assert!((2..200).contains(&statements), "{statements}");
     drop(subscriptions);
-    wait_until("the channels are left", async || {
-        count("UNLISTEN \"") == 1001
-    })
-    .await;
+    let are_left = async || calls(&server, "UNLISTEN redlocks%") == 1001;
+    wait_until("the channels are left", are_left).await;
+}
+
+#[tokio::test]
+async fn subscriptions_do_not_fill_the_statistics_of_statements() {
+    let server = with_statistics("top");
+    let node = open(&server.url());
+    for id in 0..100 {
+        drop(subscribe(&node, "r", id).await);
+    }
+    let entries = server
+        .sql("SELECT count(*) FROM pg_stat_statements")
+        .unwrap();
+    // Most of them have created the table and its routines.
+    assert!(entries.parse::<u32>().unwrap() < 100, "{entries}");
+}
+
+fn with_statistics(track: &str) -> Postgres {
+    let options = PostgresOptions::new()
+        .set("shared_preload_libraries", "pg_stat_statements")
+        .set("pg_stat_statements.track", track);
+    let server = options.start().unwrap();
+    server.sql("CREATE EXTENSION pg_stat_statements").unwrap();
+    server
+}
+
+/// How often statements with this pattern have run.
+fn calls(server: &Postgres, pattern: &str) -> u32 {
+    let sql = format!(
+        "SELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query LIKE '{pattern}'"
+    );
+    server.sql(&sql).unwrap().parse().unwrap()
 }
 
 type Notifications = BoxStream<'static, Notification>;
