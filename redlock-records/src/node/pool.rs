@@ -197,6 +197,7 @@ impl RecordConnection for Pooled<'_> {
     /// The server or the network may have closed a connection while it was idle. Only a read can be
     /// repeated on a new one, and each request begins with a read.
     async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot> {
+        let was_working = self.pool.is_connected();
         if self.open.is_some()
             && let Ok(snapshot) = self.read_within(LONGEST_SILENCE, keys).await
         {
@@ -209,8 +210,10 @@ impl RecordConnection for Pooled<'_> {
         let result = self.read_within(STEP_TIMEOUT, keys).await;
         result.inspect_err(|error| {
             // A store may forbid only some reads, which must not fail the requests for other locks.
-            let is_refusal = error.kind() == FailureKind::Rejected || error.kind().is_permanent();
-            pool.start_pause(error, is_refusal.then_some(keys));
+            // But if it rejects one read after another, it is overloaded or broken.
+            let is_first_rejection = was_working && error.kind() == FailureKind::Rejected;
+            let concerns_keys = is_first_rejection || error.kind().is_permanent();
+            pool.start_pause(error, concerns_keys.then_some(keys));
         })
     }
 

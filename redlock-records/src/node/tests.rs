@@ -39,8 +39,10 @@ struct Server {
 
 enum Fault {
     Fail,
-    /// Answers with an error of this kind.
-    Forbid(FailureKind),
+    /// Fails with a permanent error.
+    Forbid,
+    /// Answers with an error that is not permanent.
+    Reject,
     Hang,
     Panic,
     /// Reports that the step has begun, and then waits for a signal.
@@ -53,7 +55,8 @@ async fn suffer(faults: &Mutex<VecDeque<Fault>>) -> Result<()> {
     match fault {
         None => Ok(()),
         Some(Fault::Fail) => Err(closed()),
-        Some(Fault::Forbid(kind)) => Err(NodeError::new("store", kind)),
+        Some(Fault::Forbid) => Err(NodeError::new("store", FailureKind::Misconfigured)),
+        Some(Fault::Reject) => Err(NodeError::new("store", FailureKind::Rejected)),
         Some(Fault::Hang) => pending().await,
         Some(Fault::Panic) => panic!("a deliberate panic"),
         Some(Fault::Pause(begun, resumed)) => {
@@ -347,22 +350,40 @@ async fn a_new_connection_that_fails_is_followed_by_a_pause() {
     pool.get().await.read(&[]).await.unwrap();
 }
 
-/// A store may forbid only some reads. That must not fail the requests for another lock.
+/// A store may forbid only some reads. A permanent error would end the wait for the other lock.
 #[tokio::test(start_paused = true)]
-async fn the_refusal_of_a_read_is_repeated_only_for_its_keys() {
-    for kind in [FailureKind::Misconfigured, FailureKind::Rejected] {
+async fn a_permanent_error_of_a_read_is_repeated_only_for_its_keys() {
+    let store = Store::default();
+    let pool = Pool::new(Arc::new(store.clone()), Risks::Accept);
+    let [forbidden, other] = ["a", "b"].map(|key| [RecordKey::parse(key).unwrap()]);
+    store.fail_read(Fault::Forbid);
+    let start = Instant::now();
+    for _ in 0..10 {
+        pool.get().await.read(&forbidden).await.unwrap_err();
+    }
+    assert_eq!(store.0.opened.load(SeqCst), 1);
+
+    pool.get().await.read(&other).await.unwrap();
+    assert_eq!(start.elapsed(), Duration::from_millis(100));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rejected_read_fails_other_reads_only_if_the_next_one_is_rejected_too() {
+    // The first read is rejected on the old connection, and on a new one.
+    for (rejections, others_work) in [(2, true), (100, false)] {
         let store = Store::default();
         let pool = Pool::new(Arc::new(store.clone()), Risks::Accept);
-        let [forbidden, other] = ["a", "b"].map(|key| [RecordKey::parse(key).unwrap()]);
-        store.fail_read(Fault::Forbid(kind));
-        let start = Instant::now();
-        for _ in 0..10 {
-            pool.get().await.read(&forbidden).await.unwrap_err();
+        let read = async |number: u32| {
+            let key = RecordKey::parse(number.to_string()).unwrap();
+            pool.get().await.read(&[key]).await
+        };
+        read(0).await.unwrap();
+        (0..rejections).for_each(|_| store.fail_read(Fault::Reject));
+        read(0).await.unwrap_err();
+        for number in 1..50 {
+            assert_eq!(read(number).await.is_ok(), others_work);
         }
-        assert_eq!(store.0.opened.load(SeqCst), 1);
-
-        pool.get().await.read(&other).await.unwrap();
-        assert_eq!(start.elapsed(), Duration::from_millis(100));
+        assert_eq!(store.0.opened.load(SeqCst), 3);
     }
 }
 
