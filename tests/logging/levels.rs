@@ -141,7 +141,7 @@ fn an_election_that_ends_with_an_error_is_one_warning() {
 }
 
 #[test]
-fn a_spawned_election_logs_a_lasting_mistake_but_not_each_try() {
+fn a_spawned_election_logs_a_lasting_mistake_once_a_minute() {
     let lines = log(LevelFilter::INFO, async |nodes, _| {
         let node = FaultyNode::new(nodes[0].clone());
         node.rule(|_, _| Fault::Fail {
@@ -150,11 +150,11 @@ fn a_spawned_election_logs_a_lasting_mistake_but_not_each_try() {
         });
         let builder = Redlock::builder().node(node).random(SimRandom::new(1));
         let _leadership = builder.build().unwrap().leader("l").spawn();
-        sleep(30 * TTL).await;
+        sleep(29 * TTL).await;
     });
-    assert_eq!(lines.len(), 2, "{lines:#?}");
+    assert_eq!(lines.len(), 6, "{lines:#?}");
     let start = "WARN message=this process cannot join an election, and keeps trying error=";
-    assert!(lines[0].starts_with(start), "{lines:#?}");
+    assert_eq!(count(&lines, start), 5, "{lines:#?}");
     assert!(lines[1].starts_with(FAILING), "{lines:#?}");
 }
 
@@ -263,6 +263,25 @@ fn a_node_whose_writes_fail_or_are_too_slow_is_not_back_after_a_read() {
         let back = "WARN message=node-1 is back after 3 minutes";
         assert!(lines[1].starts_with(back), "{lines:#?}");
     }
+}
+
+#[test]
+fn refusals_show_that_a_node_is_back_only_a_minute_after_its_last_failure() {
+    let lines = log(LevelFilter::INFO, async |nodes, _| {
+        let node = FaultyNode::new(nodes[0].clone());
+        let start = tokio::time::Instant::now();
+        node.rule(move |kind, _| match (kind, start.elapsed().as_secs()) {
+            (RequestKind::Acquire, second @ ..200) if second % 20 < 10 => Fault::Hang,
+            (RequestKind::Acquire, _) => Fault::Refuse,
+            _ => Fault::None,
+        });
+        let builder = Redlock::builder().node(node).random(SimRandom::new(1));
+        let _follower = builder.build().unwrap().leader("l").spawn();
+        sleep(30 * TTL).await;
+    });
+    assert_eq!(lines.len(), 2, "{lines:#?}");
+    let back = "WARN message=node-1 is back after 4 minutes";
+    assert!(lines[1].starts_with(back), "{lines:#?}");
 }
 
 #[test]

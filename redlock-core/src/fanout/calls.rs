@@ -269,15 +269,15 @@ impl Stream for Fanout {
                     Err(_) => Err(panicked(label)),
                 };
                 sender.nodes.warn_of_settings(node);
-                // A node that stores no keys still answers each renewal that it lacks the key.
-                if !matches!(&result, Ok(reply) if reply.vote == Vote::not_held()) {
-                    let error = result.as_ref().err();
+                let nodes = &sender.nodes;
+                match result.as_ref().map(|reply| reply.vote) {
+                    Err(error) => nodes.record_health(node, *purpose, Some(error)),
+                    // A node that stores no keys still answers each renewal that it lacks the key.
+                    Ok(vote) if vote == Vote::not_held() => {}
                     // An answer after the timeout shows only that the node can be reached.
-                    let purpose = match error {
-                        None if is_late => Purpose::Read,
-                        _ => *purpose,
-                    };
-                    sender.nodes.record_health(node, purpose, error);
+                    Ok(_) if is_late => nodes.record_health(node, Purpose::Read, None),
+                    Ok(Vote::Refused(_)) => nodes.record_refusal(node, *purpose),
+                    Ok(_) => nodes.record_health(node, *purpose, None),
                 }
                 calls.remove(index);
                 return Some(NodeResult { node, result });

@@ -13,8 +13,9 @@ use crate::{
 /// The recent failures of one node. They decide only what is reported.
 #[derive(Default)]
 pub(super) struct Health {
-    /// When the failures began that only an answer to such a request, or to a later kind, can end.
+    /// For each kind of request that has not worked again, when it began to fail.
     failing_since: BTreeMap<Purpose, Moment>,
+    last_failure: Moment,
     /// The latest error since then, unless only timeouts have followed one that says more.
     cause: Option<NodeError>,
     is_reported: bool,
@@ -43,12 +44,10 @@ impl Purpose {
 
     /// The kind of request that must work again, after one of this kind has failed with `error`.
     fn affected_by(self, error: &NodeError) -> Self {
-        if error.kind() == FailureKind::Unreachable {
-            Self::Read
-        } else if error.delivery() == Delivery::Refused {
-            self
-        } else {
-            self.min(Self::Write)
+        match error.kind() {
+            FailureKind::Unreachable | FailureKind::Closed => Self::Read,
+            _ if error.delivery() == Delivery::Refused => self,
+            _ => self.min(Self::Write),
         }
     }
 }
@@ -71,6 +70,21 @@ impl Nodes {
         }
     }
 
+    /// Records that another client holds the lock.
+    ///
+    /// A node can find that out without a write, so a refusal does not show that writes work again.
+    /// But a follower gets no other answers, so it counts once the failures have stopped.
+    pub(super) fn record_refusal(&self, index: usize, purpose: Purpose) {
+        let is_in_doubt = |health: &Health| {
+            health.is_reported && self.now().since(health.last_failure) < QUIET_TIME
+        };
+        let is_in_doubt = locked(&self.warned.health)
+            .get(&index)
+            .is_some_and(is_in_doubt);
+        let shown = if is_in_doubt { Purpose::Read } else { purpose };
+        self.record_health(index, shown, None);
+    }
+
     fn record_failure(&self, index: usize, purpose: Purpose, error: &NodeError) {
         let now = self.now();
         let mut all = locked(&self.warned.health);
@@ -78,6 +92,7 @@ impl Nodes {
         let affected = purpose.affected_by(error);
         let since = health.since(affected).unwrap_or(now);
         health.failing_since.insert(affected, since);
+        health.last_failure = now;
         let time = now.since(since);
         if time.is_zero() || error.kind() != FailureKind::TimedOut {
             health.cause = Some(error.clone());
@@ -123,6 +138,9 @@ impl Nodes {
 
 /// Shorter outages are ordinary stalls.
 const SHORTEST_OUTAGE: Duration = Duration::from_secs(3);
+
+/// After this time without a failure, a node that only refuses is back.
+const QUIET_TIME: Duration = Duration::from_secs(60);
 
 /// Keeps a flapping node from flooding the log.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);

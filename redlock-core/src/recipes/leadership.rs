@@ -4,6 +4,7 @@ use std::{
     mem,
     pin::pin,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use futures::{
@@ -193,7 +194,7 @@ async fn take_part(
 ) -> Result<(), Error> {
     let of_body = Arc::clone(&status);
     let body = move |term: Term| async move { of_body.lead(term).await };
-    let mut is_logged = false;
+    let mut next_log_at = election.nodes().now();
     loop {
         let terms = election.clone().run_terms(has_left.clone(), body.clone());
         let error = match terms.await {
@@ -202,7 +203,9 @@ async fn take_part(
             Err(error) => error,
         };
         // The program may never call `elected`.
-        if !mem::replace(&mut is_logged, true) {
+        let now = election.nodes().now();
+        if now >= next_log_at {
+            next_log_at = now.after(LOG_INTERVAL);
             log_error(
                 "this process cannot join an election, and keeps trying",
                 &error,
@@ -216,6 +219,9 @@ async fn take_part(
         status.publish(Phase::Waiting);
     }
 }
+
+/// How often a lasting error is logged.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What the task of an election shares with its handle.
 #[derive(Default)]
