@@ -245,6 +245,12 @@ fn the_lock_is_renewed_while_the_command_runs() {
 }
 
 #[test]
+fn the_default_ttl_fits_the_maximum_hold_time() {
+    let output = TestCli::start().run(&["run", "a", "--max-hold=29s", "--", "true"]);
+    assert_eq!(output.code, Some(0), "{output:?}");
+}
+
+#[test]
 fn no_lock_is_left_if_the_command_cannot_run() {
     let cli = TestCli::start();
     let token = cli.lock("taken", "60s");
@@ -260,7 +266,6 @@ fn no_lock_is_left_if_the_command_cannot_run() {
             &["run", "a", "--ttl=30s", "--max-hold=29s", "--", "true"],
             2,
         ),
-        (&["run", "b", "--max-hold=29s", "--", "true"], 0),
         (&["run", "a"], 2),
         (&["run", "taken", "--", "true"], 75),
         (&["run", "taken", "--wait", "1s", "--", "true"], 75),
