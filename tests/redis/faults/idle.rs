@@ -149,6 +149,24 @@ async fn a_stale_connection_costs_no_extension_and_no_release(adapter: Adapter) 
     }
 }
 
+each_adapter!(after_a_failover_the_new_master_decides_the_outcome_of_a_release);
+async fn after_a_failover_the_new_master_decides_the_outcome_of_a_release(adapter: Adapter) {
+    for expected in [ReleaseOutcome::Released, ReleaseOutcome::Expired] {
+        let [old, new] = [(); 2].map(|()| Server::start().unwrap());
+        let proxy = Proxy::start(&old).unwrap();
+        let guard = hold(adapter.open(&proxy.url())).await;
+        if expected == ReleaseOutcome::Released {
+            let token: String = old.cmd(&["GETDEL", "job"]).unwrap();
+            new.cmd::<()>(&["SET", "job", &token, "EX", "3600"])
+                .unwrap();
+        }
+        old.make_read_only().unwrap();
+        proxy.lead_to(&new);
+        stay_idle().await;
+        assert_eq!(guard.release().await.outcome(), expected);
+    }
+}
+
 each_adapter!(a_release_that_was_executed_twice_reports_no_loss);
 async fn a_release_that_was_executed_twice_reports_no_loss(adapter: Adapter) {
     let server = Server::start().unwrap();
