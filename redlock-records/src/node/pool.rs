@@ -44,8 +44,10 @@ pub(super) struct Pool {
 struct Failure {
     error: NodeError,
     pause_ends: Instant,
-    /// The keys of the read, if the error may concern only them.
-    only_for: Option<Vec<RecordKey>>,
+    /// The keys of the read. `None` if the login has failed.
+    keys: Option<Vec<RecordKey>>,
+    /// Whether the error may concern only these keys.
+    is_isolated: bool,
 }
 
 /// A connection, and the time at which it was opened.
@@ -118,11 +120,24 @@ impl Pool {
     }
 
     /// Without a pause, each request would log in to a server that cannot be used.
-    fn start_pause(&self, error: &NodeError, only_for: Option<&[RecordKey]>) {
-        *locked(&self.last_failure) = Some(Failure {
+    ///
+    /// A store may forbid only some reads, which must not fail the requests for other locks. But if
+    /// it rejects the reads of different keys, it is probably overloaded or broken.
+    fn start_pause(&self, error: &NodeError, keys: Option<&[RecordKey]>) {
+        let now = Instant::now();
+        let mut last = locked(&self.last_failure);
+        let others_fail = last.as_ref().is_some_and(|last| {
+            last.keys.as_deref() != keys && now < last.pause_ends + SAME_OUTAGE
+        });
+        let may_be_forbidden = match error.kind() {
+            FailureKind::Rejected => !others_fail,
+            kind => kind.is_permanent(),
+        };
+        *last = Some(Failure {
             error: error.clone(),
-            pause_ends: Instant::now() + RECONNECT_PAUSE,
-            only_for: only_for.map(<[_]>::to_vec),
+            pause_ends: now + RECONNECT_PAUSE,
+            keys: keys.map(<[_]>::to_vec),
+            is_isolated: keys.is_some() && may_be_forbidden,
         });
     }
 
@@ -132,7 +147,7 @@ impl Pool {
         let Some(failure) = latest.filter(|failure| Instant::now() < failure.pause_ends) else {
             return Ok(());
         };
-        if failure.only_for.is_none_or(|failed| failed == keys) {
+        if !failure.is_isolated || failure.keys.as_deref() == Some(keys) {
             return Err(failure.error);
         }
         sleep_until(failure.pause_ends).await;
@@ -197,7 +212,6 @@ impl RecordConnection for Pooled<'_> {
     /// The server or the network may have closed a connection while it was idle. Only a read can be
     /// repeated on a new one, and each request begins with a read.
     async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot> {
-        let was_working = self.pool.is_connected();
         if self.open.is_some()
             && let Ok(snapshot) = self.read_within(LONGEST_SILENCE, keys).await
         {
@@ -208,13 +222,7 @@ impl RecordConnection for Pooled<'_> {
         let open = self.take().await;
         self.open = Some(open.inspect_err(|error| pool.start_pause(error, None))?);
         let result = self.read_within(STEP_TIMEOUT, keys).await;
-        result.inspect_err(|error| {
-            // A store may forbid only some reads, which must not fail the requests for other locks.
-            // But if it rejects one read after another, it is overloaded or broken.
-            let is_first_rejection = was_working && error.kind() == FailureKind::Rejected;
-            let concerns_keys = is_first_rejection || error.kind().is_permanent();
-            pool.start_pause(error, concerns_keys.then_some(keys));
-        })
+        result.inspect_err(|error| pool.start_pause(error, Some(keys)))
     }
 
     async fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> Result<bool> {
@@ -279,6 +287,9 @@ const HANGING_WRITES: Schedule = Schedule {
 const LONGEST_SILENCE: Duration = Duration::from_secs(2);
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Failures within this time after a pause have the same cause.
+const SAME_OUTAGE: Duration = Duration::from_secs(1);
 
 /// A connection is closed after it has been idle for this long, or up to twice as long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
