@@ -16,7 +16,7 @@ pub(super) struct Health {
     /// For each kind of request that has not worked again, when it began to fail.
     failing_since: BTreeMap<Purpose, Moment>,
     last_failure: Moment,
-    /// The latest error since then, unless only timeouts have followed one that says more.
+    /// The latest error of these failures, unless only timeouts have followed one that says more.
     cause: Option<NodeError>,
     is_reported: bool,
     next_report_at: Moment,
