@@ -10,7 +10,7 @@ use crate::{
     fanout::{Nodes, StoredTicket},
     held::Guard,
     outcome::{Action, Error, Report},
-    rules::{FailureClass, Responses, Retry, Starvation},
+    rules::{FailureClass, PollSchedule, Responses, Retry},
     runtime::locked,
     types::ResourceSet,
 };
@@ -21,7 +21,7 @@ pub(super) struct ProcessState {
     reason: Mutex<WaitReason>,
     /// The ticket of this process in the queue on the nodes.
     pub(super) ticket: Mutex<Option<Arc<StoredTicket>>>,
-    pub(super) starvation: Mutex<Starvation>,
+    pub(super) polls: Mutex<PollSchedule>,
     /// Whether the wait is in a pause of its retry policy. The next task then starts anew, with the
     /// shortest pause and all of its attempts. It still inherits the ticket.
     pub(super) is_polling: AtomicBool,
@@ -109,7 +109,7 @@ impl ProcessState {
 
     /// Removes the ticket of this process from the nodes, if it has one.
     pub(super) fn leave(&self) {
-        *locked(&self.starvation) = Starvation::default();
+        *locked(&self.polls) = PollSchedule::default();
         let ticket = locked(&self.ticket).take();
         if let Some(ticket) = ticket {
             ticket.leave();

@@ -209,6 +209,15 @@ impl BlockedBy {
         Self::of(responses) == Self::SplitVote && holders(responses).flatten().any(could_win)
     }
 
+    /// Returns `true` if the lock is held by a client that may not notify waiters when it releases.
+    pub(crate) fn may_release_silently(self) -> bool {
+        match self {
+            Self::Holder(holder) => !holder.notifies_waiters(),
+            Self::UnknownHolder => true,
+            Self::SplitVote | Self::Outage => false,
+        }
+    }
+
     /// The client that has a majority, if it is known.
     pub(crate) const fn holder(self) -> Option<Fingerprint> {
         if let Self::Holder(holder) = self {

@@ -2,6 +2,7 @@
 
 mod mixed_clients;
 mod outages;
+mod per_key;
 mod queue;
 mod timeout_errors;
 mod turns;

@@ -156,10 +156,11 @@ fn a_fleet_that_polls_keeps_most_of_the_rate_of_a_race() {
         let found =
             format!("{processes} × {hold:?}: turns and attempts {queue:?}, in a race {race:?}");
         println!("{found}");
-        assert!(
-            queue.0 * 10 >= race.0 * 8 && queue.1 < race.1 + 10_000,
-            "{found}"
-        );
+        assert!(queue.0 * 10 >= race.0 * 8, "{found}");
+        // The shortest delay averages 7.5 ms with jitter, which allows 133 polls per second.
+        let refusals = queue.1 - queue.0 as u64;
+        let per_process_and_second = refusals / processes / 10;
+        assert!(per_process_and_second <= 133, "{found}");
     }
 }
 
