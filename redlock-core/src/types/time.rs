@@ -91,6 +91,12 @@ impl Ttl {
     }
 }
 
+impl From<Ttl> for Duration {
+    fn from(ttl: Ttl) -> Self {
+        ttl.get()
+    }
+}
+
 pub(crate) const BILLION: u64 = 1_000_000_000;
 
 /// The duration in nanoseconds, saturating at `u64::MAX` (about 584 years).

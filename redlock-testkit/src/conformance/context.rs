@@ -244,7 +244,7 @@ pub(super) async fn poll_at_most<F: Future>(future: F, mut polls: u32) -> Option
     .await
 }
 
-pub(super) fn resource(name: impl Into<Arc<str>>) -> Resource {
+pub(super) fn resource(name: impl AsRef<str>) -> Resource {
     Resource::new(name).expect("the names in this suite are not empty")
 }
 
