@@ -91,7 +91,7 @@ impl Mark {
             let soon = nodes.now().after(LONGEST_PAUSE);
             let again_at = match nodes.again_at(&mut schedule, error.class()) {
                 Some(again_at) => again_at.min(soon),
-                None if error.is_retryable() && nodes.now() < earliest_end => soon,
+                None if error.is_transient() && nodes.now() < earliest_end => soon,
                 None => return Err(error),
             };
             nodes.timer(again_at).await;
