@@ -10,6 +10,11 @@ pub const MS: Duration = Duration::from_millis(1);
 pub const LONG: Duration = Duration::from_secs(60);
 /// No lock with this TTL expires during a test.
 pub const HOUR: Duration = Duration::from_secs(3_600);
+/// The round-trip time at which a waiter has a full second to claim a lock reserved for it.
+///
+/// Reservations scale with latency. On loopback they last 100 ms, so a waiter on a busy machine can
+/// miss its turn.
+pub const LONG_ROUND_TRIP: Duration = Duration::from_millis(125);
 
 /// A builder with a long TTL and long timeouts.
 pub fn builder() -> RedlockBuilder {

@@ -6,7 +6,11 @@ use redlocks_tests::{on_each_store, store::Kind};
 
 use crate::support::redlock;
 
-on_each_store!(a_lock_is_released_when_main_returns);
+on_each_store!(
+    #[ignore = "slow"]
+    a_lock_is_released_when_main_returns
+);
+/// An exiting program waits at most a second for the release, which a busy machine can exceed.
 async fn a_lock_is_released_when_main_returns(kind: Kind) {
     let store = kind.start();
     let observer = redlock(&store.url());

@@ -78,6 +78,8 @@ async fn a_server_that_resumes_and_refuses_an_old_extension_does_not_end_the_loc
 
     servers[0].cont();
     assert!(redlock.flush(FLUSH_LIMIT).await);
+    // The late refusal starts a key restore, and `flush` only waits for jobs that already exist.
+    assert!(redlock.flush(FLUSH_LIMIT).await);
     guard.check().unwrap();
     assert!(servers.iter().all(has_key));
 }

@@ -206,10 +206,15 @@ async fn check_fences(unit: Duration) -> bool {
         .collect();
     let revived = || counters.revived.load(Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs(seconds)).await;
-    // On a busy machine it takes longer until there are enough locks.
-    let deadline = Instant::now() + 500 * unit;
+    // Late commands win most races for a free key, so grants are rare at any `unit`. Keep going for
+    // as long as they arrive.
+    let mut deadline = Instant::now() + 500 * unit;
     while (history.grants() <= 20 || revived() == 0) && Instant::now() < deadline {
+        let before = history.grants();
         tokio::time::sleep(50 * MS).await;
+        if before <= 20 && history.grants() > before {
+            deadline = Instant::now() + 500 * unit;
+        }
     }
     done.store(true, Ordering::Relaxed);
     for client in clients {

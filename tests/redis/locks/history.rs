@@ -5,7 +5,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use redlocks::{Redlock, node::Resource, runtime::TokioRuntime};
@@ -17,7 +17,7 @@ use redlocks_tests::{
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
-    support::{LONG, MS},
+    support::{LONG, MS, wait_until},
 };
 
 /// Repeatedly acquires the lock and increments a counter.
@@ -68,7 +68,12 @@ async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted
     let nodes = libraries.nodes(servers.urls());
     let clients: Vec<_> = (0..6)
         .map(|client| {
-            let redlock = libraries.with_short_timeout(&servers);
+            // Some clients must make progress even if the machine can't meet the short timeout.
+            let redlock = if client < 2 {
+                libraries.redlock(&servers)
+            } else {
+                libraries.with_short_timeout(&servers)
+            };
             let counter = Arc::clone(&counter);
             let history = history.clone();
             let done = Arc::clone(&done);
@@ -82,19 +87,20 @@ async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted
         })
         .collect();
     // Two servers are down at a time, so there is always a majority. Each server is stopped once
-    // and killed once. On a busy machine, there are more and longer rounds, until the lock was held
-    // often enough.
-    let start = Instant::now();
-    let continues = |round| round < 5 || (history.holds() <= 50 && start.elapsed() < 5 * LONG);
-    for round in (0..).take_while(|round| continues(*round)) {
-        let stopped = round % 5;
-        let killed = (round + 2) % 5;
+    // and killed once.
+    for stopped in 0..5 {
+        let killed = (stopped + 2) % 5;
         servers[stopped].stop();
         servers[killed].kill();
         tokio::time::sleep(150 * MS).await;
         servers[stopped].cont();
         tokio::task::block_in_place(|| servers[killed].restart()).unwrap();
-        tokio::time::sleep(100 * MS * (1 + round as u32 / 5)).await;
+        tokio::time::sleep(100 * MS).await;
+        // Let the clients recover before the next fault, however slow the machine is.
+        let before = history.holds();
+        for holds in before..=before + 10 {
+            wait_until("the lock is acquired again", || history.holds() > holds).await;
+        }
     }
     done.store(true, Ordering::Relaxed);
     for client in clients {

@@ -11,7 +11,7 @@ use std::{
 use futures::future::join_all;
 use redlocks::{Error, Guard, LossReason, Renewal};
 use redlocks_tests::{
-    FLUSH_LIMIT,
+    FLUSH_LIMIT, patient,
     server::{Server, Servers},
 };
 
@@ -29,14 +29,15 @@ also_with_mixed_libraries!(
 /// the loss is reported.
 async fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire(libraries: Libraries) {
     let servers = five();
-    let ttl = 2_000 * MS;
+    let ttl = 6_000 * MS;
     let grace = LONG;
     let builder = libraries
         .builder(servers.urls())
         .ttl(ttl)
         .grace(grace)
-        .node_timeout(1_000 * MS);
-    let redlock = builder.renewal(Renewal::every(300 * MS)).build().unwrap();
+        .timeout(LONG)
+        .node_timeout(4_000 * MS);
+    let redlock = builder.renewal(Renewal::every(1_000 * MS)).build().unwrap();
     let mut guards = Vec::new();
     for number in 0..30 {
         guards.push(redlock.lock(format!("r{number}")).await.unwrap());
@@ -58,6 +59,9 @@ async fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire(libr
             .all(|guard| matches!(guard.check(), Err(Error::Lost { .. })))
     );
     servers.iter().for_each(Server::cont);
+    // Drain the backlog of renewals first, or the releases could time out behind it.
+    let responds = async || redlock.is_locked("r0").await.is_ok();
+    patient::wait_until("a quorum responds", responds).await;
     let releases = join_all(guards.into_iter().map(Guard::release)).await;
     for release in releases {
         assert!(

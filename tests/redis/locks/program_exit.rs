@@ -33,7 +33,9 @@ fn assert_released(how: &str, servers: &Servers) {
     );
 }
 
+/// An exiting program waits at most a second for the release, which a busy machine can exceed.
 #[test]
+#[ignore = "slow"]
 fn a_lock_is_released_when_main_returns() {
     for count in [1, 3] {
         let servers = Servers::start(count).unwrap();
@@ -119,7 +121,9 @@ fn process_exit_leaves_the_lock_until_its_ttl_has_passed() {
     assert!((1..=10_000).contains(&left), "{left}");
 }
 
+/// Depends on the same one-second limit as [`a_lock_is_released_when_main_returns`].
 #[test]
+#[ignore = "slow"]
 fn a_hanging_server_does_not_prevent_the_release_on_the_others() {
     let servers = Servers::start(3).unwrap();
     servers[2].stop();

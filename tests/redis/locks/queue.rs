@@ -2,17 +2,19 @@
 
 use redlocks::{
     Redlock,
+    node::Ticket,
     redis_rs::{RedisNode, redis},
 };
 use redlocks_tests::{
     FLUSH_LIMIT,
     busy_lock::is_served_beside,
-    server::{Server, Servers},
+    patient::LONG_ROUND_TRIP,
+    server::{Direction, Flow, Proxy, Server, Servers},
 };
 
 use super::{
     libraries::Libraries,
-    support::{LONG, NODE_TIMEOUT, count_keys, wait_until},
+    support::{LONG, MS, NODE_TIMEOUT, count_keys, wait_until},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -21,9 +23,15 @@ async fn processes_get_the_lock_in_the_order_in_which_they_joined() {
     let holder = Libraries::RedisRs.redlock(&servers);
     let guard = holder.lock("r").fenced().await.unwrap();
     wait_until("all servers have the lock", || count_keys(&servers) == 6).await;
+    let delayed = |server| {
+        let proxy = Proxy::start(server).unwrap();
+        proxy.set(Direction::Replies, Flow::Delay(LONG_ROUND_TRIP));
+        proxy
+    };
+    let proxies: Vec<_> = servers.iter().map(delayed).collect();
     let mut waiters = Vec::new();
     for number in 1..=5 {
-        let process = Libraries::RedisRs.redlock(&servers);
+        let process = Libraries::RedisRs.open(proxies.iter().map(Proxy::url));
         waiters.push(tokio::spawn(async move {
             let guard = process.lock("r").fenced().await.unwrap();
             let fence = guard.fence();
@@ -43,6 +51,12 @@ async fn processes_get_the_lock_in_the_order_in_which_they_joined() {
         .await;
     }
     assert_eq!(holder.inspect("r").await.unwrap().waiting(), 5);
+    let tickets: Vec<String> = servers[0]
+        .cmd(&["ZRANGE", "redlocks:queue:{r}", "0", "-1"])
+        .unwrap();
+    for ticket in tickets {
+        assert_eq!(ticket.parse::<Ticket>().unwrap().reservation(), 1_000 * MS);
+    }
 
     let mut fences = vec![guard.fence()];
     guard.release().await;

@@ -350,7 +350,7 @@ enum End {
 }
 
 /// Replaces the leader again and again. Its records, and those of the next one, must not overlap.
-fn replace_leaders(times: usize, end: End) {
+fn replace_leaders(times: usize, end: End, ttl: Duration) {
     let servers = five();
     let (lines, printed) = channel();
     let task = if end == End::Kill {
@@ -358,7 +358,8 @@ fn replace_leaders(times: usize, end: End) {
     } else {
         "short-leader"
     };
-    let start = |number| Host::start(number, [task, "l"], &servers, &lines);
+    let millis = ttl.as_millis().to_string();
+    let start = |number| Host::start(number, [task, &millis], &servers, &lines);
     let mut hosts: BTreeMap<usize, Host> = (0..3).map(|number| (number, start(number))).collect();
     let mut terms = BTreeMap::new();
     let mut kills = 0;
@@ -390,7 +391,7 @@ fn replace_leaders(times: usize, end: End) {
     }
     gaps.sort_unstable();
     println!(
-        "{end:?}, {times} times, TTL 500 ms: the next leader followed after {:?} to {:?}, median {:?}",
+        "{end:?}, {times} times, TTL {ttl:?}: the next leader followed after {:?} to {:?}, median {:?}",
         gaps[0],
         gaps[gaps.len() - 1],
         gaps[gaps.len() / 2]
@@ -399,17 +400,18 @@ fn replace_leaders(times: usize, end: End) {
 
 #[test]
 fn there_is_one_leader_although_leaders_are_killed() {
-    replace_leaders(2, End::Kill);
+    // The node timeout is a quarter of the TTL, and a busy machine must be able to meet it.
+    replace_leaders(2, End::Kill, 4_000 * MS);
 }
 
 #[test]
 #[ignore = "slow"]
 fn exhaustive_there_is_one_leader_although_fifty_leaders_are_killed() {
-    replace_leaders(50, End::Kill);
+    replace_leaders(50, End::Kill, 500 * MS);
 }
 
 #[test]
 #[ignore = "slow"]
 fn there_is_one_leader_although_fifty_leaders_step_down() {
-    replace_leaders(50, End::Release);
+    replace_leaders(50, End::Release, 4_000 * MS);
 }

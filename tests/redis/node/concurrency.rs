@@ -268,7 +268,11 @@ async fn all_requests_fail_when_the_server_dies(adapter: Adapter) {
             .map(|name| node.acquire(name, &mine, ttl(HOUR))),
     );
     let dies = async {
-        tokio::task::yield_now().await;
+        // An idle node yields several times before it sends. The runtime has a single thread, so
+        // the number of yields doesn't depend on the machine's load.
+        for _ in 0..100 {
+            tokio::task::yield_now().await;
+        }
         server.kill();
     };
     let (votes, ()) = tokio::join!(asked, dies);
