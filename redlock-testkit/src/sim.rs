@@ -141,7 +141,7 @@ impl SimRuntime {
     }
 
     /// Calls `look` without letting time pass: reading a clock causes no [stalls](Self::stalls).
-    pub fn at_once<T>(&self, look: impl FnOnce() -> T) -> T {
+    pub fn without_stalls<T>(&self, look: impl FnOnce() -> T) -> T {
         self.0.without_stalls(look)
     }
 

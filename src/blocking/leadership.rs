@@ -155,7 +155,7 @@ pub struct Term {
 impl Term {
     /// A signal with which threads can detect the end of the term.
     #[must_use]
-    pub fn loss(&self) -> LossSignal {
-        LossSignal::new(self.term.loss(), &self.bridge)
+    pub fn loss_signal(&self) -> LossSignal {
+        LossSignal::new(self.term.loss_signal(), &self.bridge)
     }
 }

@@ -84,7 +84,7 @@ async fn held_locks_and_their_state_show_no_token() {
     transcript.debug(&lock);
     let mut guard = lock.await.unwrap();
     let lease = guard.lease();
-    transcript.debug(&(&guard, &lease, guard.token(), guard.loss()));
+    transcript.debug(&(&guard, &lease, guard.token(), guard.loss_signal()));
     transcript.debug(&(&redlock, &setup.nodes));
     transcript.display(&operator.inspect("r").await.unwrap());
     transcript.debug(&operator.list("").unwrap().collect::<Vec<_>>().await);

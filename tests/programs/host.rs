@@ -16,8 +16,8 @@ use tokio::time::sleep;
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = env::args().skip(1).collect();
-    let [what, name, urls @ ..] = &arguments[..] else {
-        return Err("usage: host leader|short-leader|job|long-job NAME URL…, or host permits MILLISECONDS URL…".into());
+    let [what, argument, urls @ ..] = &arguments[..] else {
+        return Err("usage: host job|long-job NAME URL…, or host leader|short-leader|permits MILLISECONDS URL…".into());
     };
     let mut nodes = Vec::new();
     for url in urls {
@@ -28,12 +28,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
         );
     }
     let redlock = Redlock::builder().nodes(nodes).build()?;
+    let millis = || argument.parse().map(Duration::from_millis);
     match &**what {
-        "leader" => lead(&redlock, name, usize::MAX).await,
-        "short-leader" => lead(&redlock, name, 10).await,
-        "permits" => hold_permits(&redlock, Duration::from_millis(name.parse()?)).await,
-        "job" => job(&redlock, name, Duration::from_millis(50)).await,
-        "long-job" => job(&redlock, name, Duration::from_secs(3600)).await,
+        "leader" => lead(&redlock, millis()?, usize::MAX).await,
+        "short-leader" => lead(&redlock, millis()?, 10).await,
+        "permits" => hold_permits(&redlock, millis()?).await,
+        "job" => job(&redlock, argument, Duration::from_millis(50)).await,
+        "long-job" => job(&redlock, argument, Duration::from_secs(3600)).await,
         other => Err(format!("unknown task: {other}").into()),
     }
 }
@@ -74,7 +75,7 @@ async fn hold_permits(redlock: &Redlock, average: Duration) -> Result<(), Box<dy
 
 /// Prints the fencing token, the start of the term and the time, while this host is the leader.
 /// Steps down after this many records.
-async fn lead(redlock: &Redlock, name: &str, records: usize) -> Result<(), Box<dyn Error>> {
+async fn lead(redlock: &Redlock, ttl: Duration, records: usize) -> Result<(), Box<dyn Error>> {
     let report = async |term: Term| {
         let from = micros();
         for _ in 0..records {
@@ -82,14 +83,14 @@ async fn lead(redlock: &Redlock, name: &str, records: usize) -> Result<(), Box<d
             // Read the clock first: if the term is still valid afterwards, it was valid at this
             // time.
             let to = micros();
-            if term.loss().is_valid() {
+            if term.loss_signal().is_valid() {
                 println!("{} {from} {to}", term.fence());
             }
         }
     };
     Ok(redlock
-        .leader(name)
-        .configure_lock(|lock| lock.ttl(TTL))
+        .leader("l")
+        .configure_lock(|lock| lock.ttl(ttl))
         .run(report)
         .await?)
 }
@@ -97,7 +98,7 @@ async fn lead(redlock: &Redlock, name: &str, records: usize) -> Result<(), Box<d
 async fn job(redlock: &Redlock, name: &str, duration: Duration) -> Result<(), Box<dyn Error>> {
     let once = redlock
         .once(name, "now", LONG)
-        .configure_lock(|lock| lock.ttl(TTL));
+        .configure_lock(|lock| lock.ttl(JOB_TTL));
     let job = async |_| {
         println!("started");
         sleep(duration).await;
@@ -106,7 +107,7 @@ async fn job(redlock: &Redlock, name: &str, duration: Duration) -> Result<(), Bo
     // On a busy machine, the short TTL can pass before the lock is renewed.
     while let Err(error) = once.run(job).await {
         eprintln!("{error}");
-        sleep(TTL).await;
+        sleep(JOB_TTL).await;
     }
     Ok(())
 }
@@ -120,4 +121,4 @@ fn micros() -> u128 {
 
 /// Longer than a test takes.
 const LONG: Duration = Duration::from_secs(600);
-const TTL: Duration = Duration::from_millis(500);
+const JOB_TTL: Duration = Duration::from_millis(500);

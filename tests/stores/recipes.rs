@@ -7,6 +7,8 @@ use redlock_testkit::MemoryCache;
 use redlocks::{Error, Redlock, Renewal, node::Capability, recipes::Term};
 use redlocks_tests::{
     on_each_store,
+    patient::LONG_ROUND_TRIP,
+    server::{Direction, Flow},
     store::{Kind, Store},
 };
 use tokio::{runtime::Runtime, select, sync::mpsc, time::timeout};
@@ -46,7 +48,14 @@ async fn a_lock_that_is_not_renewed_passes_to_a_waiter(kind: Kind) {
 // Waiters that poll get their turns, but in no fixed order.
 on_each_store!(waiters_get_the_lock_in_the_order_in_which_they_joined, except: mysql, kubernetes);
 async fn waiters_get_the_lock_in_the_order_in_which_they_joined(kind: Kind) {
-    let (_server, [holder, clients @ ..]) = start::<6>(kind);
+    let (server, [holder]) = start(kind);
+    let proxy = server.proxy_for(&server.url());
+    proxy.set(Direction::Replies, Flow::Delay(LONG_ROUND_TRIP));
+    let clients = [(); 5].map(|()| redlock(&proxy.url()));
+    // Connect concurrently, because each handshake takes several round trips.
+    for is_locked in join_all(clients.iter().map(|client| client.is_locked("r"))).await {
+        assert!(!is_locked.unwrap());
+    }
     let guard = holder.lock("r").fenced().await.unwrap();
     let mut waiters = Vec::new();
     for client in clients {
@@ -208,7 +217,7 @@ async fn a_handle_leads_after_another_one_has_resigned(kind: Kind) {
     assert!(second.term().is_none());
     first.resign().await;
     let new = timeout(LONG, second.elected()).await.unwrap().unwrap();
-    assert!(!old.loss().is_valid() && old.fence() < new.fence());
+    assert!(!old.loss_signal().is_valid() && old.fence() < new.fence());
     second.resign().await;
     assert!(!a.is_locked("l").await.unwrap());
 }

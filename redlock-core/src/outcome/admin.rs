@@ -1,6 +1,6 @@
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::status::NodeAnswer;
+use super::status::NodeResult;
 use crate::{
     node::LockEntry,
     types::{Holder, Resource, Token},
@@ -56,13 +56,13 @@ impl ListedLock {
 #[must_use = "nodes that failed may still keep the lock"]
 pub struct Reset {
     pub(crate) resource: Resource,
-    pub(crate) nodes: Vec<NodeAnswer<Option<Token>>>,
+    pub(crate) nodes: Vec<NodeResult<Option<Token>>>,
 }
 
 impl Reset {
     /// The token that each node has deleted, in the order in which the nodes were given. `None` if
     /// the resource was free there.
-    pub fn nodes(&self) -> &[NodeAnswer<Option<Token>>] {
+    pub fn nodes(&self) -> &[NodeResult<Option<Token>>] {
         &self.nodes
     }
 
@@ -99,7 +99,7 @@ impl fmt::Display for Reset {
                 separator = ", ";
             }
         }
-        for error in self.nodes.iter().filter_map(NodeAnswer::error) {
+        for error in self.nodes.iter().filter_map(NodeResult::error) {
             write!(f, "; {error}")?;
         }
         Ok(())

@@ -10,6 +10,6 @@ pub use admin::{ListedLock, Reset};
 pub use error::Error;
 pub use release::Release;
 pub use report::Report;
-pub use status::{NodeAnswer, Status};
+pub use status::{NodeResult, Status};
 
 pub(crate) use report::Action;

@@ -4,7 +4,7 @@ use std::{
     time::Duration,
 };
 
-use super::status::NodeAnswer;
+use super::status::NodeResult;
 use crate::{
     node::NodeError,
     rules::{NodeSet, Quorum, Responses},
@@ -30,7 +30,7 @@ pub struct Report {
     /// The client that had the lock when an attempt was refused.
     pub(crate) holder: Option<Holder>,
     /// Created when it is first needed. The report of a successful release is rarely read.
-    nodes: OnceLock<Vec<NodeAnswer<NodeResponse>>>,
+    nodes: OnceLock<Vec<NodeResult<NodeResponse>>>,
 }
 
 /// The kind of request.
@@ -95,7 +95,7 @@ impl Report {
     }
 
     /// The answer of each node, in the order in which the nodes were given.
-    pub fn nodes(&self) -> &[NodeAnswer<NodeResponse>] {
+    pub fn nodes(&self) -> &[NodeResult<NodeResponse>] {
         self.nodes.get_or_init(|| {
             let responses = self.responses.iter().enumerate();
             responses
@@ -104,7 +104,7 @@ impl Report {
         })
     }
 
-    fn answer(&self, node: usize, response: NodeResponse) -> NodeAnswer<NodeResponse> {
+    fn answer(&self, node: usize, response: NodeResponse) -> NodeResult<NodeResponse> {
         let label = Arc::clone(&self.labels[node]);
         let answer = match self.errors.iter().find(|(failed, _)| *failed == node) {
             Some((_, error)) => Err(error.clone()),
@@ -114,7 +114,7 @@ impl Report {
             }
             None => Ok(response),
         };
-        NodeAnswer { label, answer }
+        NodeResult { label, answer }
     }
 
     /// How many nodes have executed the request.
@@ -167,7 +167,7 @@ impl Report {
     /// How many nodes agreed, how many were needed, and what the others answered. With a single
     /// node, only its answer. If the holder has a name, that replaces the votes.
     fn write_answers(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut errors = self.nodes().iter().filter_map(NodeAnswer::error);
+        let mut errors = self.nodes().iter().filter_map(NodeResult::error);
         if let Some(holder) = self.holder().filter(|holder| holder.name().is_some()) {
             write!(f, "held by {holder}")?;
             return errors.try_for_each(|error| write!(f, "; {error}"));

@@ -15,12 +15,12 @@ pub struct Status {
     pub(crate) state: LockState,
     pub(crate) holder: Option<Holder>,
     pub(crate) waiting: usize,
-    pub(crate) nodes: Vec<NodeAnswer<KeyState>>,
+    pub(crate) nodes: Vec<NodeResult<KeyState>>,
 }
 
 /// The answer of one node, or its error.
 #[derive(Clone, Debug)]
-pub struct NodeAnswer<T> {
+pub struct NodeResult<T> {
     pub(crate) label: Arc<str>,
     pub(crate) answer: Result<T, NodeError>,
 }
@@ -71,7 +71,7 @@ impl Status {
     }
 
     /// The answer of each node, in the order in which the nodes were given.
-    pub fn nodes(&self) -> &[NodeAnswer<KeyState>] {
+    pub fn nodes(&self) -> &[NodeResult<KeyState>] {
         &self.nodes
     }
 
@@ -81,7 +81,7 @@ impl Status {
     }
 }
 
-impl<T> NodeAnswer<T> {
+impl<T> NodeResult<T> {
     /// The label of the node.
     pub fn label(&self) -> &str {
         &self.label
@@ -143,7 +143,7 @@ impl fmt::Display for Status {
         if self.waiting > 0 {
             write!(f, "; {} waiting", self.waiting)?;
         }
-        for error in self.nodes.iter().filter_map(NodeAnswer::error) {
+        for error in self.nodes.iter().filter_map(NodeResult::error) {
             write!(f, "; {error}")?;
         }
         Ok(())

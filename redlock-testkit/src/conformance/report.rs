@@ -26,7 +26,7 @@ impl Report {
 
     /// Adds the columns of another report.
     #[must_use]
-    pub fn beside(mut self, other: Self) -> Self {
+    pub fn merge(mut self, other: Self) -> Self {
         self.columns.extend(other.columns);
         self
     }
@@ -83,7 +83,7 @@ impl fmt::Display for Report {
                         f,
                         "\n* {name}: {} is broken: {}",
                         rule.name(),
-                        rule.demand()
+                        rule.description()
                     )?;
                     write!(f, " But {how}")?;
                 }

@@ -16,7 +16,7 @@ pub struct Rule {
     name: &'static str,
     /// The features and situations that it needs, as words of a `lacking` list.
     pub(super) needs: &'static [&'static str],
-    demand: &'static str,
+    description: &'static str,
     check: for<'a> fn(&'a Context<'a>) -> BoxFuture<'a, RuleResult>,
 }
 
@@ -47,8 +47,8 @@ impl Rule {
 
     /// The rule as a sentence.
     #[must_use]
-    pub const fn demand(self) -> &'static str {
-        self.demand
+    pub const fn description(self) -> &'static str {
+        self.description
     }
 
     /// The features that a node needs for this rule.
@@ -339,13 +339,13 @@ macro_rules! conformance_rules {
 }
 
 macro_rules! table {
-    ({} $($name:ident in $module:ident [$($need:ident)*]: $demand:literal;)*) => {
+    ({} $($name:ident in $module:ident [$($need:ident)*]: $description:literal;)*) => {
         impl Rule {
             /// All rules.
             pub const ALL: &'static [Self] = &[$(Self {
                 name: stringify!($name),
                 needs: &[$(stringify!($need)),*],
-                demand: $demand,
+                description: $description,
                 check: |context| Box::pin($module::$name(context)),
             }),*];
         }

@@ -20,7 +20,7 @@ pub async fn assert_conforms(name: &str, subject: &dyn Subject, lacking: &[&str]
     match (finding, is_listed) {
         (Finding::Holds, false) => {}
         (Finding::NotApplicable(why), true) => println!("{name} is not applicable: {why}"),
-        (Finding::Broken(how), _) => panic!("{} But {how}", rule.demand()),
+        (Finding::Broken(how), _) => panic!("{} But {how}", rule.description()),
         (Finding::NotApplicable(why), false) => {
             let words = [rule.needs, &[name]].concat().join("` or `");
             panic!(
@@ -89,7 +89,7 @@ macro_rules! conformance_tests {
 macro_rules! __conformance_test {
     (
         { ($d:tt) [$($lacking:ident)*] $setup:tt }
-        $($name:ident in $module:ident [$($need:ident)*]: $demand:literal;)*
+        $($name:ident in $module:ident [$($need:ident)*]: $description:literal;)*
     ) => {
         macro_rules! __test_unless_lacking {
             $(($d rule:ident; $lacking $d($d rest:ident)*) => {

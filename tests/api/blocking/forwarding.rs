@@ -20,7 +20,7 @@ fn a_lock_can_be_acquired_extended_and_released() {
     assert!(lock.try_acquire().unwrap().is_none());
 
     guard.extend(2 * LONG).unwrap();
-    let loss = guard.loss();
+    let loss = guard.loss_signal();
     assert!(loss.is_valid() && loss.reason().is_none());
     assert!(loss.remaining() > LONG && loss.remaining() <= 2 * LONG);
     assert!(matches!(guard.extend(MS / 2), Err(Error::Config(_))));
@@ -241,12 +241,12 @@ fn a_handle_leads_until_it_resigns_or_is_dropped() {
     assert!(first.term().is_some() && second.term().is_none());
 
     first.resign().unwrap();
-    assert!(!term.loss().is_valid());
+    assert!(!term.loss_signal().is_valid());
     let next = second.elected(LONG).unwrap().unwrap();
     assert!(next.fence() > term.fence());
     drop(second);
-    assert_eq!(next.loss().lost(LONG).unwrap(), None);
-    assert!(!next.loss().is_valid());
+    assert_eq!(next.loss_signal().lost(LONG).unwrap(), None);
+    assert!(!next.loss_signal().is_valid());
 }
 
 #[test]
@@ -261,5 +261,5 @@ fn a_handle_leads_again_after_it_has_stepped_down() {
     leadership.step_down(&first);
     let second = leadership.elected(LONG).unwrap().unwrap();
     assert!(second.fence() > first.fence());
-    assert!(!first.loss().is_valid());
+    assert!(!first.loss_signal().is_valid());
 }

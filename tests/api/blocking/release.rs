@@ -73,7 +73,7 @@ fn a_lock_without_renewal_expires() {
     let mut guard = lock.acquire().unwrap();
     assert_eq!(guard.lost(LONG).unwrap(), Some(LossReason::Expired));
     assert!(guard.remaining().is_zero());
-    assert!(!guard.loss().is_valid() && guard.loss().remaining().is_zero());
+    assert!(!guard.loss_signal().is_valid() && guard.loss_signal().remaining().is_zero());
     let calls = nodes.node(0).calls().extend;
     assert!(matches!(guard.extend(SECOND), Err(Error::Lost { .. })));
     assert_eq!(

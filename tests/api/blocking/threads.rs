@@ -154,7 +154,7 @@ fn blocking_calls_inside_an_async_runtime_return_an_error() {
         refused(redlock.release(&lease).unwrap_err());
         refused(guards[0].extend(SECOND).unwrap_err());
         refused(guards[0].lost(SECOND).unwrap_err());
-        refused(guards[0].loss().lost(SECOND).unwrap_err());
+        refused(guards[0].loss_signal().lost(SECOND).unwrap_err());
         assert_eq!(nodes.count_calls(), calls, "no request must be sent");
         // Calls that do not wait are allowed.
         guards[0].check().unwrap();
@@ -234,7 +234,7 @@ fn a_thread_can_wait_for_the_loss_while_another_one_works() {
     let redlock = blocking(&nodes);
     let lock = redlock.options("r").renewal(Renewal::every(20 * MS));
     let result = lock.run(|guard| {
-        let signal = guard.loss();
+        let signal = guard.loss_signal();
         let watch = thread::spawn(move || signal.lost(LONG).unwrap());
         nodes.lose_the_majority();
         // Continues to work, and checks the lock from time to time.

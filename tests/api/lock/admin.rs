@@ -6,7 +6,7 @@ use futures::StreamExt;
 use redlock_testkit::{Fault, MemoryNode, NodeExt, RequestKind};
 use redlocks::{
     Error, Guard, LossReason, Redlock, Renewal,
-    admin::{KeyState, ListedLock, LockState, NodeAnswer},
+    admin::{KeyState, ListedLock, LockState, NodeResult},
     node::{Delivery, FailureKind, NodeError, Resource},
 };
 use redlocks_tests::FLUSH_LIMIT;
@@ -334,7 +334,7 @@ async fn a_node_without_admin_support_is_an_error_of_this_node_only() {
     );
     let redlock = nodes.builder().node(unsupported).build().unwrap();
     let reset = redlock.reset("r").await.unwrap();
-    let errors: Vec<_> = reset.nodes().iter().filter_map(NodeAnswer::error).collect();
+    let errors: Vec<_> = reset.nodes().iter().filter_map(NodeResult::error).collect();
     assert_eq!(errors.len(), 1);
     assert_eq!(errors[0].kind(), FailureKind::Unsupported);
     let (_, errors) = collect(&redlock, "").await;

@@ -61,7 +61,7 @@ async fn a_lock_that_ends_during_the_first_call_of_lost_is_reported() {
         .build()
         .unwrap();
     let guard = redlock.lock("r").await.unwrap();
-    let loss = guard.loss();
+    let loss = guard.loss_signal();
     *runtime.guard.lock().unwrap() = Some(guard);
     assert_eq!(
         loss.lost().now_or_never(),
@@ -88,7 +88,7 @@ async fn a_lock_detached_while_it_waits_for_renewal_is_not_released() {
     (0..2).for_each(|node| nodes.memory(node).hang());
     // Now some renewals are in progress, and the others are queued.
     sleep(SECOND / 3).await;
-    let losses: Vec<_> = guards.iter().map(Guard::loss).collect();
+    let losses: Vec<_> = guards.iter().map(Guard::loss_signal).collect();
     let leases: Vec<_> = guards.into_iter().map(Guard::into_lease).collect();
     (0..2).for_each(|node| nodes.memory(node).resume());
     sleep(SECOND / 2).await;
@@ -150,7 +150,7 @@ fn a_waker_called_at_the_end_of_a_lock_may_drop_other_waiting_tasks() {
             let guard = renewed(&nodes).lock("r").await.unwrap();
             let mut wakers = Vec::new();
             for _ in 0..3 {
-                let loss = guard.loss();
+                let loss = guard.loss_signal();
                 let mut waiting = async move { loss.lost().await }.map(drop).boxed();
                 let task = Arc::new(DroppingWaker(Mutex::default()));
                 let waker = Waker::from(Arc::clone(&task));
@@ -173,7 +173,7 @@ async fn a_panicking_waker_does_not_affect_other_locks_and_tasks() {
     let redlock = renewed(&nodes);
     let kept = redlock.lock("kept").await.unwrap();
     let ends = redlock.lock("ends").await.unwrap();
-    let loss = ends.loss();
+    let loss = ends.loss_signal();
     let mut waiting = async move { loss.lost().await }.map(drop).boxed();
     let waker = Waker::from(Arc::new(PanickingWaker));
     assert!(
@@ -183,7 +183,7 @@ async fn a_panicking_waker_does_not_affect_other_locks_and_tasks() {
     );
     // The loss must be reported by the next renewal, not by a waiting task's timer.
     (0..2).for_each(|node| nodes.memory(node).evict(ends.resource()));
-    let loss = ends.loss();
+    let loss = ends.loss_signal();
     let reported = tokio::spawn(async move { loss.lost().await });
     assert_eq!(reported.await.unwrap(), Some(LossReason::QuorumLost));
     drop(waiting);
@@ -237,7 +237,7 @@ async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
             for round in 0..300_u32 {
                 let lock = redlock.lock(format!("r{holder}"));
                 let mut guard = lock.clone().timeout(30 * SECOND).await.unwrap();
-                let loss = guard.loss();
+                let loss = guard.loss_signal();
                 let reported = (round % 2 == 0).then(|| {
                     tokio::spawn({
                         let loss = loss.clone();

@@ -139,7 +139,7 @@ async fn when_all_nodes_hang_the_loss_is_reported_before_the_validity_ends() {
     let nodes = Nodes::new(3);
     let redlock = renewed(&nodes);
     let guard = redlock.lock("r").await.unwrap();
-    let loss = guard.loss();
+    let loss = guard.loss_signal();
     let reported = tokio::spawn(async move { (loss.lost().await, Instant::now()) });
     sleep(2 * SECOND).await;
     let end = Instant::now() + guard.remaining();
@@ -174,7 +174,7 @@ async fn the_next_renewal_notices_a_majority_without_the_key() {
     let nodes = Nodes::new(3);
     let redlock = renewed(&nodes);
     let guard = redlock.lock("r").await.unwrap();
-    let loss = guard.loss();
+    let loss = guard.loss_signal();
     (0..2).for_each(|node| nodes.memory(node).evict(&r()));
     let start = Instant::now();
     assert_eq!(loss.lost().await, Some(LossReason::QuorumLost));
@@ -309,7 +309,7 @@ async fn a_detached_lock_is_neither_released_nor_reported_as_lost() {
     let first = renewed(&nodes);
     let second = renewed(&nodes);
     let guard = first.lock("r").await.unwrap();
-    let loss = guard.loss();
+    let loss = guard.loss_signal();
     let lease = guard.into_lease();
     assert_eq!(loss.lost().await, None);
     let adopted = second.adopt(&lease).await.unwrap();
@@ -326,7 +326,7 @@ async fn a_loss_signal_outlives_its_guard_and_ignores_a_release() {
     let nodes = Nodes::new(3);
     let redlock = renewed(&nodes);
     let guard = redlock.lock("r").await.unwrap();
-    let loss = guard.loss();
+    let loss = guard.loss_signal();
     let waiting = tokio::spawn({
         let loss = loss.clone();
         async move { loss.lost().await }
@@ -496,7 +496,7 @@ async fn a_lock_that_expires_during_a_suspension_is_reported_soon_after_it() {
     let builder = nodes.builder().ttl(60 * SECOND).runtime(runtime);
     let redlock = builder.renewal(Renewal::off()).build().unwrap();
     let guard = redlock.lock("r").await.unwrap();
-    let loss = guard.loss();
+    let loss = guard.loss_signal();
     let reported = tokio::spawn(async move { (loss.lost().await, Instant::now()) });
     advance(5 * SECOND).await;
     machine.suspend(3600 * SECOND);

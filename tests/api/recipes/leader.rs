@@ -33,7 +33,7 @@ fn candidate(redlock: Redlock, terms: &Arc<Terms>, millis: u32) -> JoinHandle<()
             );
             let _end = OnDrop(|| _ = terms.leaders.fetch_sub(1, Ordering::SeqCst));
             terms.fences.lock().unwrap().push(term.fence().get());
-            assert!(term.loss().is_valid());
+            assert!(term.loss_signal().is_valid());
             sleep(millis * MS).await;
         };
         redlock.leader("l").run(body).await.unwrap();
@@ -380,7 +380,7 @@ async fn a_leader_without_progress_keeps_the_time_that_it_was_promised() {
         sleep(1_900 * MS).await;
         // A synchronous step that relies on this time cannot be stopped.
         promise
-            .send(Instant::now() + term.loss().remaining())
+            .send(Instant::now() + term.loss_signal().remaining())
             .unwrap();
         std::future::pending::<()>().await;
     };

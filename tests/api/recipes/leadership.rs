@@ -49,7 +49,7 @@ async fn resign_waits_for_the_release_and_the_follower_leads_at_once() {
 
     let start = Instant::now();
     first.resign().await;
-    assert!(!term.loss().is_valid());
+    assert!(!term.loss_signal().is_valid());
     assert_ne!(nodes.tokens("l"), [Some(term.token().clone())]);
     assert!(second.elected().await.unwrap().fence() > term.fence());
     assert!(start.elapsed() < 100 * MS, "{:?}", start.elapsed());
@@ -66,7 +66,7 @@ async fn a_dropped_handle_ends_its_term_and_takes_part_no_more() {
 
     let start = Instant::now();
     drop(leader);
-    assert_eq!(term.loss().lost().await, None);
+    assert_eq!(term.loss_signal().lost().await, None);
     assert!(start.elapsed().is_zero());
     sleep(5 * SECOND).await;
     assert_eq!(nodes.count_keys(), 0);
@@ -99,7 +99,10 @@ async fn after_a_loss_elected_waits_for_the_next_term() {
     let election = process(&nodes, "a").leader("l");
     let leadership = election.progress_timeout(3 * SECOND).spawn();
     let first = leadership.elected().await.unwrap();
-    assert_eq!(first.loss().lost().await, Some(LossReason::NoProgress));
+    assert_eq!(
+        first.loss_signal().lost().await,
+        Some(LossReason::NoProgress)
+    );
     assert!(leadership.term().is_none());
     assert!(leadership.elected().await.unwrap().fence() > first.fence());
 }
@@ -156,7 +159,7 @@ async fn step_down_lets_a_follower_lead_at_once() {
     first.step_down(&term);
     assert!(first.term().is_none());
     timeout(100 * MS, second.elected()).await.unwrap().unwrap();
-    assert!(!term.loss().is_valid());
+    assert!(!term.loss_signal().is_valid());
 }
 
 #[tokio::test(start_paused = true)]
@@ -202,7 +205,7 @@ fn a_missing_or_ended_runtime_is_an_error() {
     };
     let term = runtime.block_on(ended.elected()).unwrap();
     drop(runtime);
-    assert!(!term.loss().is_valid());
+    assert!(!term.loss_signal().is_valid());
     for leadership in [outside, ended] {
         let result = leadership.elected().now_or_never().unwrap();
         assert!(matches!(result, Err(Error::NoRuntime(_))), "{result:?}");

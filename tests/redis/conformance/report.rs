@@ -15,7 +15,7 @@ async fn exhaustive_report() {
         Report::of("fred", async || OnServer::of(Kind::FredUrl)).await,
         Report::of("python lock", async || python_lock::subject()).await,
     ];
-    let report = columns.into_iter().fold(Report::default(), Report::beside);
+    let report = columns.into_iter().fold(Report::default(), Report::merge);
     println!("\n{report}\n");
     assert!(report.is_sound(), "{report}");
 }

@@ -83,7 +83,7 @@ pub(crate) fn schedule(
                 let link = links[index(random, settings.nodes)].clone();
                 let broken = link.clone();
                 at(start, Box::new(move || link.cut()));
-                sim.at(end, move || broken.mend());
+                sim.at(end, move || broken.heal());
             }
             _ => {
                 let freezes = freezes.clone();

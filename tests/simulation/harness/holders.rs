@@ -42,7 +42,7 @@ impl Hold {
             holder,
             access,
             token: guard.token().clone(),
-            signal: guard.loss(),
+            signal: guard.loss_signal(),
             kept_until,
             promised_until: Moment::ORIGIN,
         }

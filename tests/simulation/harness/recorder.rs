@@ -160,7 +160,7 @@ impl Recorder {
         let now = self.sim.now();
         self.report(
             self.sim
-                .at_once(|| self.state().holders.add(name, hold, now)),
+                .without_stalls(|| self.state().holders.add(name, hold, now)),
         );
     }
 

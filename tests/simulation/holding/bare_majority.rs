@@ -29,7 +29,7 @@ fn a_reset_ends_a_lock_while_one_node_is_down() {
     for micros in (0..8_000).step_by(50) {
         let fleet = Fleet::with_seed(micros, 3, MS);
         let mut guard = fleet.acquire(fleet.process().lock("r"));
-        let loss = guard.loss();
+        let loss = guard.loss_signal();
         let sim = fleet.sim.clone();
         fleet.nodes()[0].crash();
         fleet.spawn(async move {

@@ -313,14 +313,14 @@ impl Holder {
             Usage::Leader => {
                 return redlock
                     .leader(name)
-                    .run(|term: Term| self.work(Some(term.loss())))
+                    .run(|term: Term| self.work(Some(term.loss_signal())))
                     .await;
             }
             Usage::Reentrant => {
                 let owner = lock.reentrant();
                 let _outer = owner.acquire().await?;
                 let inner = owner.acquire().await?;
-                self.work(Some(inner.loss())).await;
+                self.work(Some(inner.loss_signal())).await;
                 return Ok(());
             }
             Usage::Fenced => lock.fenced().await?.into(),
@@ -335,7 +335,7 @@ impl Holder {
             Usage::Writer => redlock.rw_lock(name).write().await?,
             _ => lock.await?,
         };
-        self.acquired(Some(guard.loss()));
+        self.acquired(Some(guard.loss_signal()));
         self.watch(guard).await
     }
 

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_core::{Error, Guard, Lease, NodeAnswer, NodeResponse, Renewal, Vote};
+use redlock_core::{Error, Guard, Lease, NodeResponse, NodeResult, Renewal, Vote};
 
 use super::workload::ClientWorkload;
 use crate::harness::Kind;
@@ -56,7 +56,7 @@ impl ClientWorkload {
         poll_fn(|cx| {
             self.invariants
                 .body_polled(self.number, lease.resource(), lease.token());
-            let now = self.sim.at_once(|| self.client.now());
+            let now = self.sim.without_stalls(|| self.client.now());
             let end = if self.settings.renewal == Renewal::off() {
                 lease.until()
             } else {
@@ -77,7 +77,7 @@ impl ClientWorkload {
 
     /// Checks that a new guard is valid, unless the client may have stalled.
     pub(crate) fn expect_valid(&self, guard: &Guard) {
-        if self.settings.stalls == 0.0 && !self.sim.at_once(|| guard.is_valid()) {
+        if self.settings.stalls == 0.0 && !self.sim.without_stalls(|| guard.is_valid()) {
             let number = self.number;
             self.recorder.fail(
                 Kind::WrongValidity,
@@ -100,7 +100,7 @@ impl ClientWorkload {
     /// Checks that the error reports a lost lock if so many nodes refused the extension that no
     /// quorum remains.
     pub(crate) fn expect_loss_if_certain(&self, error: &Error) {
-        let refused = |node: &&NodeAnswer<NodeResponse>| {
+        let refused = |node: &&NodeResult<NodeResponse>| {
             matches!(node.answer(), Ok(NodeResponse::Vote(Vote::Refused(_))))
         };
         let certain = error.report().is_some_and(|report| {

@@ -15,7 +15,7 @@ impl ClientWorkload {
     pub(crate) async fn hold(&self, mut guard: Guard) {
         let hold = self.track(&guard, self.settings.min_hold);
         if self.random().chance(self.settings.loss_listeners) {
-            self.listen_for_loss(hold, guard.loss());
+            self.listen_for_loss(hold, guard.loss_signal());
         }
         let ttl = self.settings.ttl;
         let renewed = self.settings.renewal != Renewal::off();
@@ -76,7 +76,7 @@ impl ClientWorkload {
         let before = self.until(guard);
         let timeout = self.settings.node_timeout;
         let cancel = self.cancel_point();
-        let held = self.sim.at_once(|| guard.is_valid());
+        let held = self.sim.without_stalls(|| guard.is_valid());
         let result = self
             .limited("extend", cancel, timeout, guard.extend(ttl))
             .await;
@@ -164,7 +164,7 @@ impl ClientWorkload {
             Some(Ok(guard)) => {
                 self.saw("adopted");
                 self.expect_valid(&guard);
-                let expired = self.sim.at_once(|| Some(self.client.now())) >= lease.until();
+                let expired = self.sim.without_stalls(|| Some(self.client.now())) >= lease.until();
                 if self.settings.stalls == 0.0 && expired {
                     let number = self.number;
                     self.recorder.fail(

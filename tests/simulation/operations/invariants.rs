@@ -59,7 +59,7 @@ impl Invariants {
         guard: &Guard,
         min_hold: Duration,
     ) -> u64 {
-        let number = self.sim.at_once(|| {
+        let number = self.sim.without_stalls(|| {
             let mut state = self.state();
             state.hold_count += 1;
             let number = state.hold_count;
@@ -70,7 +70,7 @@ impl Invariants {
                 client_number,
                 resource: lease.resource().clone(),
                 token: lease.token().clone(),
-                signal: guard.loss(),
+                signal: guard.loss_signal(),
                 started: until.before(self.validity(lease.ttl())),
                 acquired,
                 min_hold,
@@ -99,7 +99,7 @@ impl Invariants {
     /// already ended, which is only allowed if the process was paused.
     pub(crate) fn loss_reported(&self, number: u64, reason: Option<LossReason>) -> bool {
         let mut late = false;
-        let violation = self.sim.at_once(|| {
+        let violation = self.sim.without_stalls(|| {
             let mut state = self.state();
             let hold = state.holds.get_mut(&number)?;
             hold.listener = LossListener::Notified;
@@ -138,7 +138,7 @@ impl Invariants {
     /// The holder is about to release or detach the lock.
     pub(crate) fn ending(&self, number: u64, end: HoldEnd) {
         self.check();
-        self.sim.at_once(|| {
+        self.sim.without_stalls(|| {
             let mut state = self.state();
             let State {
                 holds,
@@ -194,7 +194,7 @@ impl Invariants {
         } else {
             return;
         };
-        let violation = self.sim.at_once(|| {
+        let violation = self.sim.without_stalls(|| {
             let state = self.state();
             let mut others = state.holds.values().filter(|hold| {
                 hold.resource == *resource && hold.token != *token && hold.signal.is_valid()
@@ -219,7 +219,7 @@ impl Invariants {
     }
 
     pub(crate) fn check(&self) {
-        let violation = self.sim.at_once(|| self.find_violation());
+        let violation = self.sim.without_stalls(|| self.find_violation());
         self.recorder.report(violation);
     }
 

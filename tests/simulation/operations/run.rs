@@ -157,7 +157,7 @@ impl SimRun {
         self.faults_are_over.store(true, Ordering::Relaxed);
         self.sim.stalls(0.0, Duration::ZERO);
         self.cluster.heal();
-        self.links.iter().for_each(SimLink::mend);
+        self.links.iter().for_each(SimLink::heal);
     }
 
     /// Waits for the cleanup of all clients, and checks that no key is left.

@@ -137,7 +137,7 @@ impl Usage {
             Self::LeadershipHandle => {
                 let leadership = redlock.leader(name).spawn();
                 loop {
-                    let loss = leadership.elected().await?.loss();
+                    let loss = leadership.elected().await?.loss_signal();
                     select_biased! {
                         _ = loss.lost().fuse() => {}
                         () = work().fuse() => break,

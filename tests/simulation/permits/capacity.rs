@@ -199,7 +199,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
             clients
                 .iter()
                 .flat_map(|(_, links)| links)
-                .for_each(SimLink::mend);
+                .for_each(SimLink::heal);
             if is_long || recorder.seed().is_multiple_of(10) {
                 for_each(&tasks, |task| async move { task.last_round().await }).await;
             }

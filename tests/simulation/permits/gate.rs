@@ -243,7 +243,7 @@ fn short_outages_do_not_add_up() {
         fleet.poll_for(5137 * MS, &mut waiter);
         links.iter().for_each(SimLink::cut);
         fleet.poll_for(2 * SECOND, &mut waiter);
-        links.iter().for_each(SimLink::mend);
+        links.iter().for_each(SimLink::heal);
     }
 }
 

@@ -84,7 +84,7 @@ async fn a_report_shows_broken_rules_and_those_that_are_not_applicable() {
     let broken = Some(Defect::ReleaseIgnoresTheToken);
     let memory = Report::of("memory", async || Memory(MemoryNode::named("a"))).await;
     assert!(memory.is_sound());
-    let report = memory.beside(Report::of("bad", async || DefectiveStore::new(broken)).await);
+    let report = memory.merge(Report::of("bad", async || DefectiveStore::new(broken)).await);
     assert!(!report.is_sound());
     let text = report.to_string();
     let row = |rule: &str| {
@@ -113,8 +113,11 @@ async fn a_report_shows_broken_rules_and_those_that_are_not_applicable() {
 #[test]
 fn every_rule_has_a_unique_name_and_a_sentence() {
     for rule in Rule::ALL {
-        assert_eq!(Rule::named(rule.name()).unwrap().demand(), rule.demand());
-        assert!(rule.demand().ends_with('.'), "{rule:?}");
+        assert_eq!(
+            Rule::named(rule.name()).unwrap().description(),
+            rule.description()
+        );
+        assert!(rule.description().ends_with('.'), "{rule:?}");
     }
     assert!(Rule::named("no_such_rule").is_none());
 }

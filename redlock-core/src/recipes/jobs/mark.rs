@@ -16,7 +16,7 @@ use crate::{
     events::{EventKind, JobOutcome},
     fanout::{LockId, Nodes},
     node::Operation,
-    outcome::{Action, Error, NodeAnswer, Report, Status},
+    outcome::{Action, Error, NodeResult, Report, Status},
     rules::{AttemptSchedule, Drift, Renewal, Responses, Retry},
     types::{ConfigError, KeyState, Moment, Owner, Part, Resource, ResourceSet, Token, Ttl},
 };
@@ -319,7 +319,7 @@ async fn store_mark(nodes: &Arc<Nodes>, mark: &LockId, ttl: Ttl) -> Result<(), E
 /// While the list of nodes is being changed, a host with a shorter list may have set the mark. Only
 /// a majority is sure to include one of its nodes.
 fn is_undecided(status: &Status) -> bool {
-    let failed = status.nodes().iter().filter_map(NodeAnswer::error).count();
+    let failed = status.nodes().iter().filter_map(NodeResult::error).count();
     failed * 2 >= status.nodes().len()
 }
 

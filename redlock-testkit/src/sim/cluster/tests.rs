@@ -190,7 +190,7 @@ fn a_cut_link_is_silent_until_it_is_mended() {
     fixture.link.cut();
     assert!(fixture.acquire("a").is_none());
     assert!(fixture.tokens().is_empty());
-    fixture.link.mend();
+    fixture.link.heal();
     fixture.acquire("a").unwrap().unwrap();
     assert_eq!(fixture.link.label(), "node-1");
     assert_eq!(

@@ -243,7 +243,7 @@ fn a_cut_link_loses_notifications_until_it_is_mended() {
     fixture.link.cut();
     fixture.acquire_and_release("t");
     assert_eq!(fixture.read(&mut stream), (vec![], false));
-    fixture.link.mend();
+    fixture.link.heal();
     let notification = fixture.acquire_and_release("t");
     assert_eq!(fixture.read(&mut stream), (vec![notification], false));
 }

@@ -16,7 +16,7 @@ pub(crate) fn ends_at_max_hold_if_forgotten(recorder: &Recorder) -> CheckResult 
     let redlock = redlock.max_hold(max_hold).build().expect("valid");
     let start = fixture.sim.now();
     let guard = fixture.acquire(&redlock);
-    let loss = guard.loss();
+    let loss = guard.loss_signal();
     std::mem::forget(guard);
     let free = fixture.next_holder().since(start);
     check(free >= max_hold, || {
@@ -40,7 +40,7 @@ pub(crate) fn expires_after_a_crash(recorder: &Recorder) -> CheckResult {
     let (holder, redlock) = fixture.client();
     let redlock = redlock.grace(grace).build().expect("valid");
     let guard = fixture.acquire(&redlock);
-    let loss = guard.loss();
+    let loss = guard.loss_signal();
     fixture.sim.advance(random.between(Duration::ZERO, TTL * 3));
     let crashed = fixture.sim.now();
     let until = crashed.after(loss.remaining());
@@ -111,7 +111,7 @@ pub(crate) fn is_not_renewed_without_its_guard(recorder: &Recorder) -> CheckResu
     let redlock = redlock.build().expect("valid");
     let guard = fixture.acquire(&redlock);
     // This must not keep the lock alive.
-    let _loss = guard.loss();
+    let _loss = guard.loss_signal();
     fixture
         .sim
         .advance(fixture.random().between(Duration::ZERO, TTL * 2));
@@ -156,7 +156,7 @@ pub(crate) fn expires_during_a_suspend(recorder: &Recorder) -> CheckResult {
         .build()
         .expect("valid");
     let guard = fixture.acquire(&redlock);
-    let loss = guard.loss();
+    let loss = guard.loss_signal();
     let lost = client.run(async move { loss.lost().await });
     fixture
         .sim
@@ -183,7 +183,7 @@ pub(crate) fn reports_a_lost_quorum(recorder: &Recorder) -> CheckResult {
     let (client, redlock) = fixture.client();
     let redlock = redlock.build().expect("valid");
     let guard = fixture.acquire(&redlock);
-    let loss = guard.loss();
+    let loss = guard.loss_signal();
     let lost = client.run(async move { loss.lost().await });
     fixture
         .sim

@@ -129,7 +129,7 @@ pub(crate) fn counts_only_kept_keys(recorder: &Recorder) -> CheckResult {
     let guard = fixture.acquire(&redlock);
     let resource = guard.resource().clone();
     let token = guard.token().clone();
-    let loss = guard.loss();
+    let loss = guard.loss_signal();
     let all_nodes = fixture.cluster.nodes().to_vec();
     let result: Arc<Mutex<CheckResult>> = Arc::new(Mutex::new(Ok(())));
     let found = Arc::clone(&result);
@@ -222,7 +222,7 @@ pub(crate) fn can_be_handed_to_another_client(recorder: &Recorder) -> CheckResul
     let first = first.build().expect("valid");
     let second = second.build().expect("valid");
     let guard = fixture.acquire(&first);
-    let loss = guard.loss();
+    let loss = guard.loss_signal();
     fixture
         .sim
         .advance(fixture.random().between(Duration::ZERO, TTL));

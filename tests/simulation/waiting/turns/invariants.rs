@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use redlock_core::{Error, Guard, Moment, NodeAnswer, Resource, Ticket};
+use redlock_core::{Error, Guard, Moment, NodeResult, Resource, Ticket};
 use redlock_testkit::{MemoryNode, SimCluster, SimRuntime};
 
 use super::{FOREVER, NAME, NODE_TIMEOUT, TurnSettings};
@@ -162,7 +162,7 @@ impl Turns {
             .map(|report| report.nodes())
             .unwrap_or_default();
         if !matches!(error, Error::TimedOut { .. })
-            || nodes.iter().any(|node| NodeAnswer::error(node).is_some())
+            || nodes.iter().any(|node| NodeResult::error(node).is_some())
         {
             self.recorder.fail(
                 Kind::UnexpectedError,

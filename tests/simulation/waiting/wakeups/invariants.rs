@@ -156,7 +156,7 @@ impl WaitInvariants {
     }
 
     pub(super) fn acquired(&self, task: u64, guard: &Guard) {
-        let valid = self.sim.at_once(|| guard.is_valid());
+        let valid = self.sim.without_stalls(|| guard.is_valid());
         let mut state = self.state();
         let resource = state.resource(guard.resource());
         let Some(WaitingTask { client, .. }) = resource.waiting.remove(&task) else {
@@ -167,7 +167,7 @@ impl WaitInvariants {
             guard.token()
         ));
         self.recorder.acquired(client, guard);
-        resource.holders.insert(task, (client, guard.loss()));
+        resource.holders.insert(task, (client, guard.loss_signal()));
         let earlier = resource
             .waiting
             .range(..task)
@@ -189,7 +189,7 @@ impl WaitInvariants {
 
     /// A holder is about to release its lock, or has lost it.
     pub(super) fn hold_ended(&self, task: u64, resource: &Resource, token: &Token) {
-        self.sim.at_once(|| self.check());
+        self.sim.without_stalls(|| self.check());
         let now = self.sim.now();
         let mut state = self.state();
         let is_reliable = state.max_wait.notifications == Notifications::Reliable;
@@ -197,7 +197,7 @@ impl WaitInvariants {
         let Some((client, loss)) = resource.holders.remove(&task) else {
             return;
         };
-        if self.sim.at_once(|| loss.is_valid()) {
+        if self.sim.without_stalls(|| loss.is_valid()) {
             resource.last_held = now;
             if is_reliable {
                 resource.expiries.remove(token);

@@ -199,7 +199,7 @@ impl WaitRun {
                 2 => {
                     let broken = link.clone();
                     at(start, Box::new(move || link.cut()));
-                    self.sim.at(end, move || broken.mend());
+                    self.sim.at(end, move || broken.heal());
                 }
                 _ => {
                     let sim = self.sim.clone();
@@ -220,7 +220,7 @@ impl WaitRun {
         *self.faults_are_over.lock().expect("no user panics") = true;
         self.settle("after the faults").await;
         self.cluster.heal();
-        self.links.iter().flatten().for_each(SimLink::mend);
+        self.links.iter().flatten().for_each(SimLink::heal);
         self.invariants
             .set_max_wait(MaxWait::after_faults(&self.settings));
         self.for_each_task(|waiter: Waiter| async move { waiter.acquire_each().await })

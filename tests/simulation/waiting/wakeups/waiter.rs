@@ -219,7 +219,7 @@ impl Waiter {
             }
             9 => {
                 self.saw("forgotten");
-                let loss = guard.loss();
+                let loss = guard.loss_signal();
                 self.forgotten
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
@@ -263,7 +263,7 @@ impl Waiter {
     }
 
     fn now(&self) -> redlock_core::Moment {
-        self.sim.at_once(|| self.client.now())
+        self.sim.without_stalls(|| self.client.now())
     }
 
     fn random(&self) -> &SimRandom {
