@@ -9,7 +9,7 @@ use std::{
 
 use futures::{FutureExt, lock::Mutex};
 
-use super::waiter::Waiter;
+use super::acquisition::Waiter;
 use crate::{
     events::EventKind,
     types::{Holder, Moment},
