@@ -9,7 +9,7 @@ use std::{
 
 use futures::{FutureExt, lock::Mutex};
 
-use super::acquisition::Waiter;
+use super::acquisition::Acquisition;
 use crate::{
     events::EventKind,
     types::{Holder, Moment},
@@ -25,7 +25,7 @@ struct LongWaits {
     holder: Mutex<(Moment, Option<Holder>)>,
 }
 
-impl Waiter {
+impl Acquisition {
     /// Runs beside a wait, and starts to report it after [`LONG_WAIT`].
     pub(super) async fn report_if_long(&self) -> Infallible {
         if !self.spec.trace.is_on() && !self.may_warn() {

@@ -11,7 +11,7 @@ use std::{
 use futures::{StreamExt, future::try_join_all};
 
 use crate::{
-    acquire::Waiter,
+    acquire::Acquisition,
     client::Lock,
     events::{EventKind, JobOutcome},
     fanout::{LockId, Nodes},
@@ -169,9 +169,9 @@ impl Mark {
     }
 
     /// Whether any host has set the mark.
-    pub(super) async fn read(&self, call: &Waiter) -> Result<bool, Error> {
-        let reads = try_join_all(self.candidates.iter().map(|key| call.inspect(key)));
-        let keys = call.run_step(reads).await?;
+    pub(super) async fn read(&self, acquisition: &Acquisition) -> Result<bool, Error> {
+        let reads = try_join_all(self.candidates.iter().map(|key| acquisition.inspect(key)));
+        let keys = acquisition.run_step(reads).await?;
         // One node is enough: nothing sets a key before the job has ended.
         for node in keys.iter().flat_map(Status::nodes) {
             if matches!(node.answer(), Ok(KeyState::Held { token, .. }) if self.is_of_this_run(token))
@@ -248,10 +248,10 @@ impl<'a> MarkWatch<'a> {
     }
 
     /// Whether the job is done.
-    pub(super) async fn read(&mut self, call: &Waiter) -> Result<bool, Error> {
+    pub(super) async fn read(&mut self, acquisition: &Acquisition) -> Result<bool, Error> {
         let runtime = self.mark.key.runtime();
         let sent = runtime.now();
-        if self.mark.read(call).await? {
+        if self.mark.read(acquisition).await? {
             return Ok(true);
         }
         if runtime.now().since(self.unmarked_at) >= self.lifetime {
@@ -265,21 +265,21 @@ impl<'a> MarkWatch<'a> {
 
     /// Reads the mark, but ignores an outage: the lock's retry policy decides how long to tolerate
     /// one.
-    pub(super) async fn poll(&mut self, call: &Waiter) -> Result<bool, Error> {
-        match self.read(call).await {
+    pub(super) async fn poll(&mut self, acquisition: &Acquisition) -> Result<bool, Error> {
+        match self.read(acquisition).await {
             Err(Error::Undecided(_)) => Ok(false),
             result => result,
         }
     }
 
     /// Resolves when the job is done.
-    pub(super) async fn done(&mut self, call: &Waiter) -> Result<(), Error> {
+    pub(super) async fn done(&mut self, acquisition: &Acquisition) -> Result<(), Error> {
         let runtime = self.mark.key.runtime();
         loop {
             runtime
                 .sleep_until(runtime.now().after(self.lifetime / 4))
                 .await;
-            if self.poll(call).await? {
+            if self.poll(acquisition).await? {
                 return Ok(());
             }
         }

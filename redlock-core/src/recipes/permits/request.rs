@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use super::{Demand, Names};
-use crate::acquire::Waiter;
+use crate::acquire::Acquisition;
 
 /// What a caller wants.
 pub(super) struct Request {
-    pub(super) call: Waiter,
+    pub(super) acquisition: Acquisition,
     pub(super) names: Arc<Names>,
     pub(super) demand: Demand,
     /// Whether the user's settings allow a queue on the nodes. The permits never have one.
@@ -28,7 +28,10 @@ impl Request {
     pub(super) fn can_use_guards_of(&self, other: &Self) -> bool {
         self.demand == other.demand
             && self.agrees_on_permit_count(other)
-            && self.call.spec.has_settings_of(&other.call.spec)
+            && self
+                .acquisition
+                .spec
+                .has_settings_of(&other.acquisition.spec)
     }
 
     /// Whether the caller must be the only one that takes permits while it waits. Otherwise,
@@ -51,9 +54,9 @@ impl Request {
 
     /// Whether two round trips would end before the caller times out.
     pub(super) fn has_time_for_an_attempt(&self) -> bool {
-        let nodes = self.call.nodes();
+        let nodes = self.acquisition.nodes();
         let answered_by = || nodes.now().after(nodes.rtt.round_trip() * 2);
-        self.call
+        self.acquisition
             .deadline()
             .is_none_or(|deadline| answered_by() < deadline)
     }

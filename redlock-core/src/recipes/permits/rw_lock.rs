@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use super::{Demand, Permits, only, unless_contended};
 use crate::{
-    acquire::Waiter,
+    acquire::Acquisition,
     client::{Lock, Redlock},
     held::Guard,
     outcome::{Action, Error},
@@ -88,15 +88,15 @@ impl RwLock {
     pub fn read(&self) -> impl Future<Output = Result<Guard, Error>> + use<> {
         let this = self.clone();
         async move {
-            let call = this.permits.begin(Demand::Any(1))?;
-            let mut result = this.wait_to_read(&call).await;
+            let acquisition = this.permits.begin(Demand::Any(1))?;
+            let mut result = this.wait_to_read(&acquisition).await;
             // The message then names the limit, which a reader may not expect.
             if let Err(Error::TimedOut { last, .. }) = &mut result
                 && let Error::Contended(report) = &mut **last
             {
                 report.action = Action::Read;
             }
-            call.hand_out(result)
+            acquisition.hand_out(result)
         }
     }
 
@@ -113,8 +113,10 @@ impl RwLock {
     pub fn try_read(&self) -> impl Future<Output = Result<Option<Guard>, Error>> + use<> {
         let this = self.clone();
         async move {
-            let call = this.permits.begin(Demand::Any(1))?;
-            unless_contended(call.hand_out(this.permits.try_unless_closed(&call).await))
+            let acquisition = this.permits.begin(Demand::Any(1))?;
+            unless_contended(
+                acquisition.hand_out(this.permits.try_unless_closed(&acquisition).await),
+            )
         }
     }
 
@@ -131,8 +133,8 @@ impl RwLock {
     pub fn write(&self) -> impl Future<Output = Result<Guard, Error>> + use<> {
         let this = self.clone();
         async move {
-            let call = this.permits.begin(Demand::All)?;
-            call.hand_out(this.wait_to_write(&call).await)
+            let acquisition = this.permits.begin(Demand::All)?;
+            acquisition.hand_out(this.wait_to_write(&acquisition).await)
         }
     }
 
@@ -152,21 +154,27 @@ impl RwLock {
         async move { this.permits.lock_on(Demand::All)?.try_acquire().await }
     }
 
-    async fn wait_to_read(&self, call: &Waiter) -> Result<Guard, Error> {
-        if call.has_no_time() {
+    async fn wait_to_read(&self, acquisition: &Acquisition) -> Result<Guard, Error> {
+        if acquisition.has_no_time() {
             return self
                 .permits
-                .try_unless_closed(call)
+                .try_unless_closed(acquisition)
                 .await
-                .map_err(|error| call.timed_out(error));
+                .map_err(|error| acquisition.timed_out(error));
         }
-        self.permits.acquire(call, Demand::Any(1)).await.map(only)
+        self.permits
+            .acquire(acquisition, Demand::Any(1))
+            .await
+            .map(only)
     }
 
-    async fn wait_to_write(&self, call: &Waiter) -> Result<Guard, Error> {
-        if call.has_no_time() {
-            return call.acquire().await;
+    async fn wait_to_write(&self, acquisition: &Acquisition) -> Result<Guard, Error> {
+        if acquisition.has_no_time() {
+            return acquisition.acquire().await;
         }
-        self.permits.acquire(call, Demand::All).await.map(only)
+        self.permits
+            .acquire(acquisition, Demand::All)
+            .await
+            .map(only)
     }
 }

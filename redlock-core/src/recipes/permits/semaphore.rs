@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use super::{Demand, Permits, only, unless_contended};
 use crate::{
-    acquire::Waiter,
+    acquire::Acquisition,
     client::{Lock, Redlock},
     held::Guard,
     outcome::Error,
@@ -82,9 +82,9 @@ impl Semaphore {
     pub fn acquire(&self) -> impl Future<Output = Result<Guard, Error>> + use<> {
         let this = self.clone();
         async move {
-            let call = this.begin()?;
-            let guards = this.acquire_permits(&call, 1).await;
-            call.hand_out(guards.map(only))
+            let acquisition = this.begin()?;
+            let guards = this.acquire_permits(&acquisition, 1).await;
+            acquisition.hand_out(guards.map(only))
         }
     }
 
@@ -102,8 +102,8 @@ impl Semaphore {
     pub fn try_acquire(&self) -> impl Future<Output = Result<Option<Guard>, Error>> + use<> {
         let this = self.clone();
         async move {
-            let call = this.begin()?;
-            unless_contended(call.hand_out(this.permits.try_acquire(&call).await))
+            let acquisition = this.begin()?;
+            unless_contended(acquisition.hand_out(this.permits.try_acquire(&acquisition).await))
         }
     }
 
@@ -128,39 +128,43 @@ impl Semaphore {
         async move {
             check(this.count, Part::MAX_PERMITS)?;
             check(permits, this.count)?;
-            let call = this.begin()?;
-            let guards = match this.acquire_permits(&call, permits).await {
+            let acquisition = this.begin()?;
+            let guards = match this.acquire_permits(&acquisition, permits).await {
                 Ok(guards) => guards,
-                Err(error) => return call.hand_out(Err(error)).map(|guard| vec![guard]),
+                Err(error) => return acquisition.hand_out(Err(error)).map(|guard| vec![guard]),
             };
             // Observers see one call for each permit.
-            let mut first = Some(call);
+            let mut first = Some(acquisition);
             let report = |guard| {
-                let call = match first.take() {
-                    Some(call) => call,
+                let acquisition = match first.take() {
+                    Some(acquisition) => acquisition,
                     None => this.begin()?,
                 };
-                call.hand_out(Ok(guard))
+                acquisition.hand_out(Ok(guard))
             };
             guards.into_iter().map(report).collect()
         }
     }
 
-    fn begin(&self) -> Result<Waiter, Error> {
+    fn begin(&self) -> Result<Acquisition, Error> {
         check(self.count, Part::MAX_PERMITS)?;
         Ok(self.permits.begin(Demand::Any(1))?)
     }
 
-    async fn acquire_permits(&self, call: &Waiter, wanted: usize) -> Result<Vec<Guard>, Error> {
-        if call.has_no_time() {
+    async fn acquire_permits(
+        &self,
+        acquisition: &Acquisition,
+        wanted: usize,
+    ) -> Result<Vec<Guard>, Error> {
+        if acquisition.has_no_time() {
             let mut guards = Vec::new();
             while guards.len() < wanted {
-                let guard = self.permits.try_acquire(call).await;
-                guards.push(guard.map_err(|error| call.timed_out(error))?);
+                let guard = self.permits.try_acquire(acquisition).await;
+                guards.push(guard.map_err(|error| acquisition.timed_out(error))?);
             }
             return Ok(guards);
         }
-        self.permits.acquire(call, Demand::Any(wanted)).await
+        self.permits.acquire(acquisition, Demand::Any(wanted)).await
     }
 }
 

@@ -19,7 +19,7 @@ pub(super) async fn serve_callers(callers: Arc<Callers>) -> Infallible {
         let first = callers.until_any().await;
         if let Err(FailedRequest(request, error)) = serve_next(&callers, &first).await {
             callers.failed(&error, |other| other.can_use_guards_of(&request));
-            first.call.nodes().timer(callers.retry_at()).await;
+            first.acquisition.nodes().timer(callers.retry_at()).await;
         }
     }
 }
@@ -29,7 +29,7 @@ pub(super) async fn serve_callers(callers: Arc<Callers>) -> Infallible {
 async fn serve_next(callers: &Arc<Callers>, first: &Arc<Request>) -> Result<(), FailedRequest> {
     let failure = |error| FailedRequest(Arc::clone(first), error);
     if !first.closes_gate() {
-        let gate = GateState::read(&first.call, &first.names.gate).await;
+        let gate = GateState::read(&first.acquisition, &first.names.gate).await;
         let gate = gate.map_err(failure)?;
         let cutoff = callers.cutoff();
         take_free_permits(callers, first, gate, cutoff).await?;
@@ -55,9 +55,9 @@ async fn take_free_permits(
     cutoff: Cutoff,
 ) -> Result<(), FailedRequest> {
     let count = first.names.permits.len();
-    let call = first.call.next_step();
+    let acquisition = first.acquisition.next_step();
     let unused = || {
-        let permits = first.names.shuffled(&call);
+        let permits = first.names.shuffled(&acquisition);
         permits.filter_map(|permit| permit.try_first_in_process())
     };
     let grant = |request: &Request, guard| callers.grant(request, vec![guard]);
@@ -139,7 +139,7 @@ async fn collect(
     while guards.len() < wanted {
         select_biased! {
             () = watch.any_free().fuse() => {}
-            () = extend_until_lost(&request.call, &guards).fuse() => {}
+            () = extend_until_lost(&request.acquisition, &guards).fuse() => {}
         }
         let requests = vec![Arc::clone(request); wanted - guards.len()];
         watch
@@ -157,8 +157,8 @@ async fn collect(
 /// Waits until all permits are free, and acquires them as one lock.
 async fn acquire_as_one(callers: &Callers, request: &Arc<Request>) -> Result<Guard, FailedRequest> {
     let failure = |error| FailedRequest(Arc::clone(request), error);
-    let call = request.call.next_step();
-    let mut waiter = call.first_in_process().await.map_err(failure)?;
+    let acquisition = request.acquisition.next_step();
+    let mut waiter = acquisition.first_in_process().await.map_err(failure)?;
     loop {
         match waiter.attempt().await {
             Ok(guard) => return Ok(guard),
