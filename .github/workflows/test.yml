@@ -26,6 +26,8 @@ jobs:
     timeout-minutes: 120
     env:
       REDLOCKS_REQUIRE_SERVERS: 1
+      # Ubuntu's AppArmor profile may keep MySQL out of /dev/shm.
+      TMPDIR: /tmp
       FORM: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '--exhaustive' || '--full' }}
     steps:
       - uses: actions/checkout@v6
@@ -38,6 +40,23 @@ jobs:
           tool: cargo-nextest
       - uses: Swatinem/rust-cache@v2
       - run: scripts/test "$FORM"
+
+  # The README's quick start, with the latest stable compiler and Docker's default /dev/shm.
+  quick-start:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+      # Not a `container:` job, which would inherit the pinned toolchain and wouldn't reap orphaned processes.
+      - run: |
+          docker run --rm --init --volume "$PWD:/source:ro" rust:latest bash -euxc '
+            cp -r /source /redlocks
+            cd /redlocks
+            cargo run --example quickstart
+            cargo test
+            scripts/test
+          '
 
   advisories:
     runs-on: ubuntu-latest
