@@ -1,6 +1,6 @@
 //! A server and its settings.
 
-use std::{env, fs, path::Path, process::Child, thread};
+use std::{fs, path::Path, process::Child, thread};
 
 use rustix::process::{Pid, Signal, kill_process};
 use sqlx::{
@@ -39,7 +39,6 @@ pub struct MySql {
 pub struct MySqlOptions {
     settings: Vec<String>,
     uses_tls: bool,
-    is_on_disk: bool,
 }
 
 impl MySqlOptions {
@@ -60,19 +59,10 @@ impl MySqlOptions {
         self
     }
 
-    /// Keeps the data in the temporary folder of the system, so that commits wait for a real disk.
-    pub const fn on_disk(mut self) -> Self {
-        self.is_on_disk = true;
-        self
-    }
-
     /// Starts the server, and waits until it accepts connections.
     pub fn start(self) -> Result<MySql, ServerError> {
         let program = Program::installed()?;
-        let dir = match self.is_on_disk {
-            true => TempDir::inside(&env::temp_dir())?,
-            false => TempDir::new()?,
-        };
+        let dir = TempDir::new()?;
         let folder = dir.path();
         template::copy(&program.template, &folder.join("data"), |_| Ok(()))?;
         let init_file = folder.join("init.sql");

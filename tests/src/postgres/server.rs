@@ -1,7 +1,7 @@
 //! A PostgreSQL server and its settings.
 
 use std::{
-    env, fs, io,
+    fs, io,
     path::{Path, PathBuf},
     process::{Child, Command},
     thread,
@@ -36,7 +36,6 @@ pub struct Postgres {
 pub struct PostgresOptions {
     settings: String,
     uses_tls: bool,
-    is_on_disk: bool,
 }
 
 impl PostgresOptions {
@@ -57,18 +56,9 @@ impl PostgresOptions {
         self
     }
 
-    /// Keeps the data in the temporary folder of the system, so that commits wait for a real disk.
-    pub const fn on_disk(mut self) -> Self {
-        self.is_on_disk = true;
-        self
-    }
-
     /// Starts the server, and waits until it accepts connections.
     pub fn start(self) -> Result<Postgres, ServerError> {
-        let dir = match self.is_on_disk {
-            true => TempDir::inside(&env::temp_dir())?,
-            false => TempDir::new()?,
-        };
+        let dir = TempDir::new()?;
         programs::hand_over(dir.path())?;
         let data = dir.path().join(DATA);
         template::copy_to(&data)?;
