@@ -13,4 +13,5 @@ mod open;
 mod owned_futures;
 mod recipes;
 mod recorded_metrics;
+mod signatures;
 mod support;

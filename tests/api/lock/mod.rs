@@ -26,5 +26,6 @@ mod resets;
 mod run;
 mod runtimes;
 mod subscriptions;
+mod transient_errors;
 mod waiting;
 mod warnings;

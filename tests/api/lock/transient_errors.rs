@@ -1,0 +1,66 @@
+//! Which errors are worth retrying.
+
+use std::time::Duration;
+
+use redlock_testkit::Fault;
+use redlocks::{
+    Error,
+    node::{Delivery, FailureKind},
+};
+use tokio::time::sleep;
+
+use crate::support::{Nodes, SECOND};
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_is_transient_unless_misconfigured_nodes_prevent_a_quorum() {
+    use FailureKind::{Misconfigured, Unreachable};
+    for (kinds, is_transient) in [
+        ([Unreachable, Unreachable, Unreachable], true),
+        ([Misconfigured, Unreachable, Unreachable], true),
+        ([Misconfigured, Unreachable, Misconfigured], false),
+    ] {
+        let nodes = Nodes::new(3);
+        for (node, kind) in kinds.into_iter().enumerate() {
+            fail(&nodes, node, kind);
+        }
+        let lock = nodes.redlock().lock("r");
+        for error in [
+            lock.try_acquire().await.unwrap_err(),
+            lock.clone().timeout(SECOND).await.unwrap_err(),
+            lock.await.unwrap_err(),
+        ] {
+            assert_eq!(error.is_transient(), is_transient, "{error}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_behind_another_holder_is_transient() {
+    let nodes = Nodes::new(1);
+    nodes.occupy([0], "r", 60 * SECOND).await;
+    for timeout in [Duration::ZERO, SECOND] {
+        let error = nodes
+            .redlock()
+            .lock("r")
+            .timeout(timeout)
+            .await
+            .unwrap_err();
+        assert!(matches!(error, Error::TimedOut { .. }), "{error}");
+        assert!(error.is_transient());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_invalid_name_and_a_lost_lock_are_not_transient() {
+    let redlock = Nodes::new(1).redlock();
+    assert!(!redlock.lock("").await.unwrap_err().is_transient());
+
+    let guard = redlock.lock("r").await.unwrap();
+    sleep(2 * SECOND).await;
+    assert!(!guard.extend(SECOND).await.unwrap_err().is_transient());
+}
+
+fn fail(nodes: &Nodes, node: usize, kind: FailureKind) {
+    let delivery = Delivery::NotSent;
+    nodes.0[node].rule(move |_, _| Fault::Fail { kind, delivery });
+}
