@@ -78,7 +78,7 @@ impl fmt::Debug for Rule {
 
 /// Checks one rule. Use a new subject for each rule.
 ///
-/// The rule counts as broken if its check takes longer than two minutes on the subject's clock.
+/// The rule counts as broken if its check takes longer than five minutes on the subject's clock.
 ///
 /// # Cancel safety
 ///
@@ -311,7 +311,7 @@ macro_rules! conformance_rules {
             nothing_is_granted_in_quarantine in quarantine [quarantine]:
                 "In quarantine, an acquire fails with the remaining time.";
             a_ttl_longer_than_the_quarantine_is_rejected in quarantine [quarantine]:
-                "A TTL longer than the limit of the quarantine is rejected.";
+                "A TTL longer than the limit of the quarantine is rejected as `Misconfigured`.";
             several_resources_are_acquired_together in multi_lock [multi_lock]:
                 "After an acquire of several resources, the token has each of them.";
             several_resources_are_acquired_all_or_none in multi_lock [multi_lock]:
@@ -354,5 +354,6 @@ macro_rules! table {
 
 crate::conformance_rules! { { table } {} }
 
-/// No check of a working node takes this long.
-const TIMEOUT: Duration = Duration::from_secs(120);
+/// No check of a working node takes this long. The longest makes over 2,000 sequential round trips,
+/// which can take minutes on an overloaded machine.
+const TIMEOUT: Duration = Duration::from_secs(300);
