@@ -166,6 +166,24 @@ async fn a_missing_permission_is_named_and_a_leader_needs_only_three() {
 
 #[tokio::test]
 #[ignore = "needs an API server"]
+async fn a_role_without_list_fails_only_the_calls_that_need_it() {
+    let server = Kubernetes::shared().unwrap();
+    server.allow_only(&["get", "create", "update"]).unwrap();
+    let redlock = client(&server, server.namespace());
+    for round in 0..5 {
+        for call in 0..8 {
+            let names = [format!("a{call}"), format!("b{call}")];
+            let error = redlock.lock_all(names).try_acquire().await.unwrap_err();
+            assert!(error.to_string().contains("may not `list`"), "{error}");
+        }
+        let unrelated = redlock.lock(format!("unrelated{round}"));
+        let guard = unrelated.try_acquire().await.unwrap().unwrap();
+        assert!(guard.release().await.is_released());
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs an API server"]
 async fn an_election_waits_for_a_role_that_comes_late() {
     let server = Kubernetes::shared().unwrap();
     server.allow_only(&["watch"]).unwrap();
