@@ -8,10 +8,14 @@ use redlocks::{
     node::{Delivery, FailureKind, LockNode, NodeError, Resource, ResourceSet, Token, Ttl},
     records::{RecordKey, RecordNode, RecordStore},
 };
-use redlocks_tests::{patient::HOUR, secrets::Transcript};
+use redlocks_tests::{
+    patient::{HOUR, LONG},
+    secrets::Transcript,
+};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpStream},
+    time::timeout,
 };
 
 /// Returns the response to a request with this head. An empty one closes the connection.
@@ -116,6 +120,7 @@ async fn a_missing_permission_is_an_outage_whose_error_names_the_verb_and_the_ro
     let refusal = r#"{"message": "cannot get resource"}"#;
     let (node, _) = serve(move |_| response("403 Forbidden", refusal)).await;
     let error = acquire(&node).await;
+    assert_eq!(error.kind(), FailureKind::Forbidden, "{error}");
     assert!(!error.kind().is_permanent(), "{error}");
     let advice = "may not `get` Leases in this namespace: bind the Role `redlocks`";
     assert!(error.to_string().contains(advice), "{error}");
@@ -147,6 +152,27 @@ async fn a_request_of_a_read_is_repeated_once_if_the_other_one_has_succeeded() {
             assert_eq!(read.is_ok(), is_ok, "{failing:?}");
             assert_eq!(requests.lock().unwrap().len(), sent, "{failing:?}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_hanging_get_is_retried_if_the_other_one_succeeds() {
+    for path in ["/a ", "/b "] {
+        // The client waits indefinitely for the rest of this response.
+        let unfinished = Mutex::new(Some("HTTP/1.1 ".to_owned()));
+        let respond = move |head: &str| {
+            let unfinished = unfinished.lock().unwrap().take_if(|_| head.contains(path));
+            unfinished.unwrap_or_else(absent)
+        };
+        let (store, requests) = serve_store(respond).await;
+        let keys = ["a", "b"].map(|key| RecordKey::parse(key).unwrap());
+        let mut connection = store.connect().await.unwrap();
+        let read = timeout(LONG, connection.read(&keys)).await;
+        read.expect("the read hangs").unwrap();
+
+        let requests = requests.lock().unwrap();
+        let tries = requests.iter().filter(|head| head.contains(path));
+        assert_eq!((tries.count(), requests.len()), (2, 3), "{requests:?}");
     }
 }
 
