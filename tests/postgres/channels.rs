@@ -4,12 +4,18 @@ use std::time::Instant;
 
 use futures::{StreamExt, future::try_join_all, stream::BoxStream};
 use redlock_testkit::NodeExt;
-use redlocks::node::{LockNode, Notification, SubscribeRequest, Ticket, Vote};
+use redlocks::{
+    node::{LockNode, Notification, SubscribeRequest, Ticket, Vote},
+    observe::{Observer, Warning},
+};
 use redlocks_tests::postgres::{Postgres, PostgresOptions};
-use tokio::time::timeout;
+use tokio::{
+    sync::mpsc::{UnboundedSender, unbounded_channel},
+    time::timeout,
+};
 
 use crate::support::{
-    LONG, acquire, acquire_with_ticket, config, open, patient, resource, token, wait_until,
+    LONG, acquire, acquire_with_ticket, builder, config, open, patient, resource, token, wait_until,
 };
 
 #[tokio::test]
@@ -103,6 +109,47 @@ async fn subscriptions_do_not_fill_the_statistics_of_statements() {
         .unwrap();
     // Most of them have created the table and its routines.
     assert!(entries.parse::<u32>().unwrap() < 100, "{entries}");
+}
+
+#[tokio::test]
+async fn a_failed_listen_causes_a_warning_with_the_cause() {
+    let server = Postgres::start().unwrap();
+    let holder = open(&server.url());
+    assert_eq!(acquire(&holder, "r", "holder").await, Vote::granted());
+    for condition in ["insufficient_privilege", "feature_not_supported"] {
+        // PostgreSQL can't disable `LISTEN`, so overload the function that builds the statement.
+        let sabotage = format!(
+            "CREATE OR REPLACE FUNCTION pg_catalog.format(text, text) RETURNS text
+            LANGUAGE plpgsql AS $$ BEGIN
+                IF $1 LIKE 'LISTEN%' THEN
+                    RAISE {condition} USING MESSAGE = 'LISTEN is disabled';
+                END IF;
+                RETURN format($1, VARIADIC ARRAY[$2]);
+            END $$"
+        );
+        server.sql(&sabotage).unwrap();
+
+        let (sender, mut warnings) = unbounded_channel();
+        let builder = builder().observer(NotificationWarnings(sender));
+        let redlock = builder.node(open(&server.url())).build().unwrap();
+        let warning = tokio::select! {
+            warning = warnings.recv() => warning.unwrap(),
+            result = redlock.lock("r") => panic!("no warning for {condition}: {result:?}"),
+        };
+        assert!(warning.contains("LISTEN is disabled"), "{warning}");
+    }
+}
+
+/// Forwards the text of each [`Warning::NoNotifications`].
+#[derive(Debug)]
+struct NotificationWarnings(UnboundedSender<String>);
+
+impl Observer for NotificationWarnings {
+    fn warning(&self, warning: &Warning) {
+        if let Warning::NoNotifications { .. } = warning {
+            self.0.send(warning.to_string()).unwrap();
+        }
+    }
 }
 
 fn with_statistics(track: &str) -> Postgres {
