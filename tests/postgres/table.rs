@@ -26,6 +26,25 @@ async fn clients_that_start_together_create_the_table_without_errors() {
     }
 }
 
+/// Some drivers, such as psycopg 3, fail to read a row that contains an infinite timestamp.
+#[tokio::test]
+async fn free_locks_store_only_finite_timestamps() {
+    let server = Postgres::start().unwrap();
+    let node = open(&server.url());
+    let mine = token("mine");
+    for name in ["released", "notified"] {
+        assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
+    }
+    let [released, notified, watched] = ["released", "notified", "watched"].map(resource);
+    node.release(&released, &mine).await.unwrap();
+    node.release_and_notify(&notified, &mine).await.unwrap();
+    let _notifications = node.subscribe_to(&watched, None).await.unwrap();
+
+    let table = server.sql("SELECT * FROM redlocks.locks").unwrap();
+    assert_eq!(table.lines().count(), 3, "{table}");
+    assert!(!table.contains("infinity"), "{table}");
+}
+
 #[tokio::test]
 async fn a_role_that_cannot_create_the_table_gets_one_sentence_with_the_way_out() {
     let server = Postgres::start().unwrap();
