@@ -109,7 +109,7 @@ fn quarantined(answer: Result<Vote, NodeError>) -> RuleResult<Duration> {
 fn rejected(request: &str, answer: Result<Vote, NodeError>) -> RuleResult {
     let rejected = answer
         .as_ref()
-        .is_err_and(|error| error.kind() == FailureKind::Rejected);
+        .is_err_and(|error| error.kind() == FailureKind::Misconfigured);
     ensure!(
         rejected,
         "the answer to {request} for longer than {MAX_TTL} ms was {answer:?}."

@@ -329,12 +329,12 @@ fn a_ttl_longer_than_the_quarantine_is_rejected_also_before_a_restart() {
         .restart_policy(RestartPolicy::Quarantine { max_ttl });
     assert_eq!(
         fixture.acquire("u").unwrap_err().to_string(),
-        "a rejected the request: the TTL of 100ms is longer than 50ms, the limit of the quarantine"
+        "a cannot be used: the TTL of 100ms is longer than 50ms, the limit of the quarantine"
     );
     let node = &fixture.node;
     let token = token("t");
     let error = now(node.extend(&fixture.resource, &token, ttl(51))).unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Rejected);
+    assert_eq!(error.kind(), FailureKind::Misconfigured);
     assert_eq!(
         now(node.extend(&fixture.resource, &token, max_ttl)).unwrap(),
         Vote::granted()

@@ -173,13 +173,24 @@ async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
 }
 
+each_adapter!(a_token_too_long_to_be_listed_is_a_permanent_error);
+async fn a_token_too_long_to_be_listed_is_a_permanent_error(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    let long = token("x".repeat(1025));
+    let vote = node.acquire(&resource("r"), &long, ttl(HOUR)).await;
+    let error = vote.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+    assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
+}
+
 each_adapter!(an_invalid_cursor_is_rejected);
 async fn an_invalid_cursor_is_rejected(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let cursor = redlock_core::Cursor::new(*b"x 1");
     let error = node.list("", Some(&cursor)).await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
     assert!(
         error

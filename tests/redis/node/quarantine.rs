@@ -258,7 +258,7 @@ async fn a_ttl_longer_than_the_quarantine_is_rejected(adapter: Adapter) {
     ] {
         assert_eq!(
             (error.kind(), error.delivery()),
-            (FailureKind::Rejected, Delivery::NotSent)
+            (FailureKind::Misconfigured, Delivery::NotSent)
         );
         assert!(
             error
