@@ -116,7 +116,11 @@ async fn a_failed_listen_causes_a_warning_with_the_cause() {
     let server = Postgres::start().unwrap();
     let holder = open(&server.url());
     assert_eq!(acquire(&holder, "r", "holder").await, Vote::granted());
-    for condition in ["insufficient_privilege", "feature_not_supported"] {
+    for condition in [
+        "insufficient_privilege",
+        "feature_not_supported",
+        "internal_error",
+    ] {
         // PostgreSQL can't disable `LISTEN`, so overload the function that builds the statement.
         let sabotage = format!(
             "CREATE OR REPLACE FUNCTION pg_catalog.format(text, text) RETURNS text
