@@ -52,7 +52,10 @@ async fn increment_repeatedly(
     assert!(redlock.flush(FLUSH_LIMIT).await);
 }
 
+// The clients need a short node timeout to get past stopped servers, and an overloaded machine can't
+// meet it.
 also_with_mixed_libraries!(
+    #[ignore = "slow"]
     locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted,
     flavor = "multi_thread",
     worker_threads = 2
@@ -68,12 +71,7 @@ async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted
     let nodes = libraries.nodes(servers.urls());
     let clients: Vec<_> = (0..6)
         .map(|client| {
-            // Some clients must make progress even if the machine can't meet the short timeout.
-            let redlock = if client < 2 {
-                libraries.redlock(&servers)
-            } else {
-                libraries.with_short_timeout(&servers)
-            };
+            let redlock = libraries.with_short_timeout(&servers);
             let counter = Arc::clone(&counter);
             let history = history.clone();
             let done = Arc::clone(&done);

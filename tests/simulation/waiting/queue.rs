@@ -157,10 +157,12 @@ fn a_fleet_that_polls_keeps_most_of_the_rate_of_a_race() {
             format!("{processes} × {hold:?}: turns and attempts {queue:?}, in a race {race:?}");
         println!("{found}");
         assert!(queue.0 * 10 >= race.0 * 8, "{found}");
-        // The shortest delay averages 7.5 ms with jitter, which allows 133 polls per second.
+        // Always polling at the shortest delay would mean 133 refusals per second. The schedule
+        // must stay below that, and back off further when the lock is held for longer.
+        let limit = if hold < 10 * MS { 120 } else { 60 };
         let refusals = queue.1 - queue.0 as u64;
         let per_process_and_second = refusals / processes / 10;
-        assert!(per_process_and_second <= 133, "{found}");
+        assert!(per_process_and_second <= limit, "{found}");
     }
 }
 
