@@ -174,7 +174,7 @@ mod tests {
                 .wait(child.redlock.lock("new").into_future())
                 .unwrap_err(),
         );
-        let mut guard = Guard::new(one, &child);
+        let guard = Guard::new(one, &child);
         refused(guard.extend(LONG).unwrap_err());
         refused(guard.lost(LONG).unwrap_err());
         let mut listing = Listing {

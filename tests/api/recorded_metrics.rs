@@ -49,7 +49,7 @@ async fn scenario(observer: Arc<dyn Observer>) {
     for node in &nodes {
         node.acquire(&name, &other, ttl).await.unwrap();
     }
-    let mut guard = lock.clone().timeout(SECOND).await.unwrap();
+    let guard = lock.clone().timeout(SECOND).await.unwrap();
     assert!(lock.try_acquire().await.unwrap().is_none());
     guard.extend(SECOND).await.unwrap();
     nodes[1].evict(&name);

@@ -87,7 +87,7 @@ async fn a_lease_shows_its_lock_and_its_holder() {
 async fn the_files_of_the_account_are_checked_and_read_again() {
     let server = Kubernetes::shared().unwrap();
     let [token, authority] = ["token", "ca.crt"].map(|name| server.account().join(name));
-    let mut guard = client(&server, server.namespace()).lock("r").await.unwrap();
+    let guard = client(&server, server.namespace()).lock("r").await.unwrap();
 
     fs::write(&token, "wrong-secret").unwrap();
     assert_fails(
@@ -145,7 +145,7 @@ async fn a_missing_permission_is_named_and_a_leader_needs_only_three() {
         assert_fails(&server, server.namespace(), &["a"], &missing(verb)).await;
     }
     server.allow_only(&["get", "create"]).unwrap();
-    let mut guard = client(&server, server.namespace()).lock("r").await.unwrap();
+    let guard = client(&server, server.namespace()).lock("r").await.unwrap();
     let error = guard.extend(2 * HOUR).await.unwrap_err();
     assert!(error.to_string().contains(&missing("update")), "{error}");
 
@@ -302,7 +302,7 @@ async fn an_update_does_not_restore_a_lease_that_was_deleted_after_the_read() {
     let proxy = server.proxy().unwrap();
     let node = RecordNode::new(KubernetesStore::open(proxy.url()).unwrap());
     let redlock = builder().node(node).build().unwrap();
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     proxy.when_request_has("PUT /", Direction::Requests, Flow::Hold);
     let delete = async {
         wait_until("the update is held", async || !proxy.is_armed()).await;

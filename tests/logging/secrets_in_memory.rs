@@ -24,7 +24,7 @@ async fn events_show_no_token() {
     let waiter = setup.redlock().lock("r").timeout(40 * SECOND);
     setup.transcript.result(&waiter.await);
 
-    let mut guard = redlock.adopt(&guard.into_lease()).await.unwrap();
+    let guard = redlock.adopt(&guard.into_lease()).await.unwrap();
     setup.memory(0).crash();
     setup.memory(1).crash();
     setup.transcript.result(&guard.extend(TTL).await);
@@ -82,7 +82,7 @@ async fn held_locks_and_their_state_show_no_token() {
 
     let lock = redlock.lock("r").fenced();
     transcript.debug(&lock);
-    let mut guard = lock.await.unwrap();
+    let guard = lock.await.unwrap();
     let lease = guard.lease();
     transcript.debug(&(&guard, &lease, guard.token(), guard.loss_signal()));
     transcript.debug(&(&redlock, &setup.nodes));
@@ -149,7 +149,7 @@ async fn errors_of_failing_nodes_show_no_token() {
         let setup = Setup::new();
         let transcript = &setup.transcript;
         let redlock = setup.redlock();
-        let mut guard = redlock.lock("held").await.unwrap();
+        let guard = redlock.lock("held").await.unwrap();
         for node in &setup.nodes[..2] {
             node.rule(move |_, _| fault);
         }

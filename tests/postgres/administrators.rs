@@ -146,7 +146,7 @@ async fn a_superuser_keeps_its_lock_after_a_grant_and_warns_once() {
         let node = new_node(&server.url());
         let warnings = Warnings::default();
         let builder = builder().node(node.clone()).observer(warnings.clone());
-        let mut guard = builder.build().unwrap().lock("r").await.unwrap();
+        let guard = builder.build().unwrap().lock("r").await.unwrap();
         let grant = "CREATE ROLE api; GRANT USAGE ON SCHEMA redlocks TO api;
             GRANT ALL ON ALL TABLES IN SCHEMA redlocks TO api";
         server.sql(grant).unwrap();

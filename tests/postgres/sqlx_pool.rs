@@ -53,7 +53,7 @@ async fn locks_are_renewed_and_handed_over_while_the_pool_is_exhausted() {
     let pool = pool(&server.url());
     let _only = pool.acquire().await.unwrap();
     let [holder, waiter] = [(); 2].map(|()| builder().node(patient(pool.clone())).build().unwrap());
-    let mut guard = holder.lock("r").await.unwrap();
+    let guard = holder.lock("r").await.unwrap();
     let next = tokio::spawn(waiter.lock("r").into_future());
     // Only a waiter that is notified takes a ticket so soon.
     wait_until("it waits", async || {

@@ -48,7 +48,7 @@ async fn the_node_follows_its_pool_to_another_database() {
     let pool = PgPool::connect_lazy(&old.url()).unwrap();
     let node = patient(pool.clone());
     let locks = builder().node(node.clone()).build().unwrap();
-    let mut guard = locks.lock("r").await.unwrap();
+    let guard = locks.lock("r").await.unwrap();
     let _subscription = node.subscribe_to(&resource("r"), None).await.unwrap();
 
     pool.set_connect_options(new.url().parse().unwrap());

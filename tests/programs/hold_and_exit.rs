@@ -43,7 +43,7 @@ async fn exit_on_one_thread(how: &str, urls: &[String]) -> Result<(), Box<dyn Er
 
 async fn lock_and_exit(how: &str, urls: &[String]) -> Result<(), Box<dyn Error>> {
     let redlock = open(how, urls).await?;
-    let mut guard = redlock.lock("job").await?;
+    let guard = redlock.lock("job").await?;
     println!("locked");
     match how {
         "return" | "fred" | "deadpool" | "borrowed-redis" | "borrowed-fred" => Ok(()),

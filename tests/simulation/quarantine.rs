@@ -109,7 +109,7 @@ async fn hold(
     sim: &SimRuntime,
     client: &SimClient,
     number: usize,
-    mut guard: Guard,
+    guard: Guard,
     recorder: &Recorder,
 ) {
     if !guard.is_valid() {

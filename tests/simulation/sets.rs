@@ -185,7 +185,7 @@ impl Task {
         }
     }
 
-    async fn hold(&self, mut guard: Guard) {
+    async fn hold(&self, guard: Guard) {
         let is_set = guard.resources().len() > 1;
         self.recorder.saw(if is_set {
             "a set acquired"

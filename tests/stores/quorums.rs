@@ -25,7 +25,7 @@ async fn the_store_and_two_redis_servers_survive_the_loss_of_any_one(kind: Kind)
     let mut last = Fence::default();
     for lost in 0..3 {
         let [here, there] = [client(), client()];
-        let mut guard = here.lock("r").fenced().await.unwrap();
+        let guard = here.lock("r").fenced().await.unwrap();
         assert!(guard.fence() > last);
         // The lock is granted before the slowest server has answered.
         let is_everywhere = async || guard.extend(HOUR).await.is_ok() && guard.spare_nodes() == 1;

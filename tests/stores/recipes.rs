@@ -225,7 +225,7 @@ async fn a_handle_leads_after_another_one_has_resigned(kind: Kind) {
 on_each_store!(an_administrator_lists_and_resets_locks);
 async fn an_administrator_lists_and_resets_locks(kind: Kind) {
     let (server, [admin, holder, waiter]) = start(kind);
-    let mut stuck = holder.lock("job:1").owner("host-1").await.unwrap();
+    let stuck = holder.lock("job:1").owner("host-1").await.unwrap();
     let _other = holder.lock("other").await.unwrap();
     let next = tokio::spawn(waiter.lock("job:1").into_future());
     wait_for_waiters(&admin, "job:1", queued(&server)).await;

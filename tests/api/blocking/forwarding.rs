@@ -14,7 +14,7 @@ use super::support::{LONG, MS, Nodes, SECOND};
 fn a_lock_can_be_acquired_extended_and_released() {
     let nodes = Nodes::new();
     let lock = nodes.redlock().options("r").ttl(LONG);
-    let mut guard = lock.acquire().unwrap();
+    let guard = lock.acquire().unwrap();
     assert!(guard.is_valid() && guard.remaining() <= LONG);
     assert_eq!((guard.spare_nodes(), nodes.count_keys("r")), (1, 3));
     assert!(lock.try_acquire().unwrap().is_none());
@@ -129,7 +129,7 @@ fn a_lock_on_several_resources_can_be_reentrant() {
     let lock = redlock.options_all(["a", "b"]).ttl(LONG).owner("me");
     let owner = lock.reentrant();
     let outer = owner.acquire().unwrap();
-    let mut inner = owner.try_acquire().unwrap().unwrap();
+    let inner = owner.try_acquire().unwrap().unwrap();
     assert!(lock.reentrant().try_acquire().unwrap().is_none());
     for guard in [&outer, &inner] {
         assert!(

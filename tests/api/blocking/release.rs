@@ -70,7 +70,7 @@ fn a_lock_without_renewal_expires() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let lock = redlock.options("r").ttl(200 * MS).renewal(Renewal::off());
-    let mut guard = lock.acquire().unwrap();
+    let guard = lock.acquire().unwrap();
     assert_eq!(guard.lost(LONG).unwrap(), Some(LossReason::Expired));
     assert!(guard.remaining().is_zero());
     assert!(!guard.loss_signal().is_valid() && guard.loss_signal().remaining().is_zero());

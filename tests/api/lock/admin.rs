@@ -192,7 +192,7 @@ async fn a_reset_reports_the_removed_keys_and_notifies_waiters() {
 async fn an_extension_after_a_reset_fails() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     assert!(redlock.flush(FLUSH_LIMIT).await);
     assert!(nodes.redlock().reset("r").await.unwrap().is_complete());
     assert!(
@@ -367,7 +367,7 @@ async fn a_reset_removes_a_lock_that_is_being_extended() {
     let nodes = Nodes::new(3);
     let builder = nodes.builder().ttl(8 * SECOND).node_timeout(2 * SECOND);
     let redlock = builder.renewal(Renewal::off()).build().unwrap();
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     assert!(redlock.flush(FLUSH_LIMIT).await);
     nodes.script(1, RequestKind::Reset, Fault::DelayRequest(500 * MS));
     nodes.script(2, RequestKind::Reset, Fault::DelayRequest(1000 * MS));

@@ -425,7 +425,7 @@ fn dropping_a_call_after_its_runtime_has_ended_polls_no_node() {
     });
     let nodes = runtime.block_on(async { Nodes::new(2) });
     let redlock = nodes.builder().node(node).ttl(60 * SECOND).build().unwrap();
-    let mut guard = runtime
+    let guard = runtime
         .block_on(redlock.lock("held").into_future())
         .unwrap();
     for hung in [0, 1] {

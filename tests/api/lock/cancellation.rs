@@ -97,7 +97,7 @@ async fn dropping_lock_all_leaves_no_key() {
     };
     let polls = cancel_everywhere(occupied, async |redlock: redlocks::Redlock| {
         let lock = redlock.lock_all(["a", "b", "c"]);
-        let mut guard = lock.clone().timeout(500 * MS).await.unwrap();
+        let guard = lock.clone().timeout(500 * MS).await.unwrap();
         guard.extend(SECOND).await.unwrap();
         guard.release().await
     });

@@ -30,7 +30,7 @@ async fn a_guard_becomes_invalid_before_the_key_expires_on_any_node() {
 #[tokio::test(start_paused = true)]
 async fn an_extension_counts_from_its_start_and_never_shortens_the_lock() {
     let nodes = Nodes::new(3);
-    let mut guard = nodes.redlock().lock("r").await.unwrap();
+    let guard = nodes.redlock().lock("r").await.unwrap();
     sleep(500 * MS).await;
     guard.extend(2 * SECOND).await.unwrap();
     let validity = 1978 * MS;
@@ -47,7 +47,7 @@ async fn an_extension_counts_from_its_start_and_never_shortens_the_lock() {
 async fn extending_an_expired_guard_sends_no_request() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     sleep(VALIDITY).await;
     let lost = guard.extend(SECOND).await.unwrap_err();
     assert!(matches!(
@@ -72,7 +72,7 @@ async fn extending_an_expired_guard_sends_no_request() {
 async fn a_failed_extension_does_not_change_the_lock() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     nodes.memory(0).hang();
     nodes.script(1, RequestKind::Extend, Fault::LoseRequest);
     sleep(100 * MS).await;
@@ -97,7 +97,7 @@ async fn too_many_nodes_without_the_key_are_a_loss_in_any_order_of_replies() {
     for down in 0..5 {
         let nodes = Nodes::new(5);
         let redlock = nodes.redlock();
-        let mut guard = redlock.lock("r").await.unwrap();
+        let guard = redlock.lock("r").await.unwrap();
         for evicted in [1, 2, 3] {
             nodes.memory((down + evicted) % 5).evict(guard.resource());
         }
@@ -123,7 +123,7 @@ async fn too_many_nodes_without_the_key_are_a_loss_in_any_order_of_replies() {
 async fn a_late_reply_to_a_failed_extension_can_reveal_the_loss() {
     let nodes = Nodes::new(5);
     let redlock = nodes.redlock();
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     for evicted in [1, 2, 3] {
         nodes.memory(evicted).evict(guard.resource());
     }
@@ -157,7 +157,7 @@ async fn a_lease_extended_by_less_is_released_until_its_first_end() {
     for by_guard in [true, false] {
         let nodes = Nodes::new(3);
         let redlock = nodes.redlock();
-        let mut guard = redlock.lock("r").ttl(10 * SECOND).await.unwrap();
+        let guard = redlock.lock("r").ttl(10 * SECOND).await.unwrap();
         let until = guard.remaining();
         let lease = if by_guard {
             guard.extend(SECOND).await.unwrap();
@@ -286,7 +286,7 @@ async fn a_lost_lease_is_lost_in_other_processes_too() {
 async fn a_lease_of_a_lost_lock_contains_the_reason() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     assert_eq!(guard.lease().earlier_loss(), None);
     nodes.memory(0).evict(guard.resource());
     nodes.memory(1).evict(guard.resource());
@@ -313,7 +313,7 @@ async fn a_lease_of_a_lost_lock_contains_the_reason() {
 async fn an_extension_that_fails_during_an_outage_is_unavailable_and_not_contended() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     nodes.memory(0).evict(guard.resource());
     nodes.memory(1).crash();
     let error = guard.extend(SECOND).await.unwrap_err();
@@ -327,7 +327,7 @@ async fn an_extension_that_fails_during_an_outage_is_unavailable_and_not_contend
 async fn an_extension_granted_after_the_old_end_is_a_loss() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     sleep(VALIDITY - 10 * MS).await;
     for node in 0..3 {
         nodes.script(node, RequestKind::Extend, Fault::DelayReply(20 * MS));
@@ -352,7 +352,7 @@ async fn an_extension_granted_after_the_old_end_is_a_loss() {
 async fn a_loss_is_reported_before_all_nodes_have_answered() {
     let nodes = Nodes::new(5);
     let redlock = nodes.redlock();
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     for node in [0, 1, 2] {
         nodes.memory(node).evict(&Resource::new("r").unwrap());
     }

@@ -165,7 +165,7 @@ async fn losing_one_resource_loses_the_lock() {
     for evicted in ["a", "b", "c"] {
         let nodes = Nodes::new(3);
         let redlock = nodes.redlock();
-        let mut guard = redlock.lock_all(["a", "b", "c"]).await.unwrap();
+        let guard = redlock.lock_all(["a", "b", "c"]).await.unwrap();
         guard.extend(SECOND).await.unwrap();
         for node in 0..2 {
             nodes.memory(node).evict(&resource(evicted));
@@ -235,7 +235,7 @@ async fn renewal_restores_a_resource_that_one_node_has_lost() {
 async fn dropping_the_guard_releases_the_rest_of_a_partly_lost_lock() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let mut guard = redlock.lock_all(["a", "b", "c"]).await.unwrap();
+    let guard = redlock.lock_all(["a", "b", "c"]).await.unwrap();
     nodes.memory(0).evict(&resource("b"));
     nodes.occupy([0], "b", 60 * SECOND).await;
     guard.extend(SECOND).await.unwrap();

@@ -63,7 +63,7 @@ async fn a_dropped_guard_and_a_lost_lock_wake_waiters() {
     sleep(10 * MS).await;
     nodes.memory(0).evict(&resource("r"));
     nodes.memory(1).evict(&resource("r"));
-    let mut guard = guard;
+    let guard = guard;
     assert!(matches!(
         guard.extend(SECOND).await,
         Err(Error::Lost { .. })

@@ -242,7 +242,7 @@ async fn a_hanging_node_is_reported_when_the_node_timeout_passes() {
 async fn extensions_by_renewal_and_by_the_holder() {
     let nodes = Nodes::new(3);
     let (redlock, log) = observed(&nodes, Renewal::default());
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     log.read();
     guard.extend(SECOND).await.unwrap();
     assert_eq!(log.read(), ["extended by holder with 988ms left for 988ms"]);

@@ -236,7 +236,7 @@ async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
         holders.push(tokio::spawn(async move {
             for round in 0..300_u32 {
                 let lock = redlock.lock(format!("r{holder}"));
-                let mut guard = lock.clone().timeout(30 * SECOND).await.unwrap();
+                let guard = lock.clone().timeout(30 * SECOND).await.unwrap();
                 let loss = guard.loss_signal();
                 let reported = (round % 2 == 0).then(|| {
                     tokio::spawn({

@@ -374,7 +374,7 @@ async fn run_renews_the_lock_and_drops_the_body_when_it_is_lost() {
 async fn manual_extensions_and_renewals_do_not_conflict() {
     let nodes = Nodes::new(3);
     let redlock = renewed(&nodes);
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     for _ in 0..50 {
         guard.extend(2 * SECOND).await.unwrap();
         sleep(37 * MS).await;

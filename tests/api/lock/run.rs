@@ -30,7 +30,7 @@ async fn every_call_can_be_spawned() {
                 .lock("run")
                 .run(async |lease| count += lease.token().as_bytes().len())
                 .await?;
-            let mut guard = redlock.lock("r").timeout(SECOND).await?;
+            let guard = redlock.lock("r").timeout(SECOND).await?;
             guard.extend(SECOND).await?;
             let guard = redlock.adopt(&guard.into_lease()).await?;
             guard.release().await;

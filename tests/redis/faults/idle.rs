@@ -117,7 +117,7 @@ each_adapter!(an_extension_and_a_release_do_not_wait_for_a_slow_check);
 async fn an_extension_and_a_release_do_not_wait_for_a_slow_check(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
-    let mut guard = hold(adapter.open(&proxy.url())).await;
+    let guard = hold(adapter.open(&proxy.url())).await;
     // No reply arrives until the server has executed the request.
     let answer_when = async |is_executed: fn(&Server) -> bool| {
         until(PATIENCE / 2, async || is_executed(&server)).await;
@@ -139,7 +139,7 @@ async fn a_stale_connection_costs_no_extension_and_no_release(adapter: Adapter) 
     for fault in [Proxy::freeze, reset_at_next_use] {
         let server = Server::start().unwrap();
         let proxy = Proxy::start(&server).unwrap();
-        let mut guard = hold(adapter.open(&proxy.url())).await;
+        let guard = hold(adapter.open(&proxy.url())).await;
         fault(&proxy);
         stay_idle().await;
         guard.extend(TWO_HOURS).await.unwrap();
@@ -181,7 +181,7 @@ async fn a_release_that_was_executed_twice_reports_no_loss(adapter: Adapter) {
 each_adapter!(a_lock_is_extended_and_released_on_a_server_that_is_out_of_memory);
 async fn a_lock_is_extended_and_released_on_a_server_that_is_out_of_memory(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let mut guard = hold(adapter.node(&server)).await;
+    let guard = hold(adapter.node(&server)).await;
     server.fill_memory().unwrap();
     stay_idle().await;
     guard.extend(TWO_HOURS).await.unwrap();

@@ -63,7 +63,7 @@ async fn a_server_that_resumes_and_refuses_an_old_extension_does_not_end_the_loc
     let builder = Libraries::RedisRs.builder(servers.urls());
     let builder = builder.ttl(10 * LONG).renewal(Renewal::off());
     let redlock = builder.node_timeout(TTL / 5).build().unwrap();
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     let has_key = |server: &Server| server.cmd::<bool>(&["EXISTS", "r"]).unwrap();
     wait_until("all servers have the key", || servers.iter().all(has_key)).await;
     assert!(redlock.flush(FLUSH_LIMIT).await);

@@ -149,7 +149,7 @@ async fn a_write_lock_is_granted_only_after_the_quarantine() {
     servers[0]
         .cmd::<()>(&["SET", "redlocks:epoch", &format!("{run_id} 1")])
         .unwrap();
-    let mut writing = client().write().await.unwrap();
+    let writing = client().write().await.unwrap();
     assert!(client().try_read().await.unwrap().is_none());
     writing.extend(TIMEOUT).await.unwrap();
     assert!(writing.release().await.is_released());

@@ -18,7 +18,7 @@ async fn two_of_five_servers_may_die_and_three_are_reported_in_the_error(librari
     redlock.lock("r").await.unwrap().release().await;
     servers[1].kill();
     servers[3].kill();
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     guard.extend(LONG).await.unwrap();
     assert_eq!(guard.release().await.outcome(), ReleaseOutcome::Released);
 
@@ -157,7 +157,7 @@ async fn cancelled_attempts_leave_no_key(libraries: Libraries) {
     for round in 0..400_u32 {
         let lock = redlock.lock(format!("r{round}"));
         let attempt = async {
-            let mut guard = lock.clone().await.unwrap();
+            let guard = lock.clone().await.unwrap();
             guard.extend(LONG).await.unwrap();
             guard.release().await;
         };

@@ -88,7 +88,7 @@ async fn a_holder_is_warned_of_a_policy_that_changes(adapter: Adapter) {
     let builder = Redlock::builder()
         .node(adapter.open(&server.url()))
         .observer(Arc::clone(&warnings));
-    let mut guard = builder
+    let guard = builder
         .build()
         .unwrap()
         .lock("r")
@@ -150,7 +150,7 @@ async fn without_time_in_scripts_only_plain_locks_work(adapter: Adapter) {
         );
     }
     assert_eq!(server.keys().unwrap(), [""; 0]);
-    let mut guard = redlock.lock("r").await.unwrap();
+    let guard = redlock.lock("r").await.unwrap();
     guard.extend(Duration::from_secs(60)).await.unwrap();
     assert!(guard.release().await.is_released());
 }

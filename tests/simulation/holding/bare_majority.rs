@@ -28,7 +28,7 @@ fn a_reset_ends_a_lock_while_one_node_is_down() {
     // The reset arrives at any point of an extension, or of the restore that follows it.
     for micros in (0..8_000).step_by(50) {
         let fleet = Fleet::with_seed(micros, 3, MS);
-        let mut guard = fleet.acquire(fleet.process().lock("r"));
+        let guard = fleet.acquire(fleet.process().lock("r"));
         let loss = guard.loss_signal();
         let sim = fleet.sim.clone();
         fleet.nodes()[0].crash();

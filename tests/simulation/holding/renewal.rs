@@ -339,7 +339,7 @@ impl Holder {
         self.watch(guard).await
     }
 
-    async fn watch(&self, mut guard: Guard) -> Result<(), Error> {
+    async fn watch(&self, guard: Guard) -> Result<(), Error> {
         let Conditions {
             ttl,
             round_trip,

@@ -94,7 +94,7 @@ fn the_end_of_the_lock_withdraws_its_ticket_and_its_reservation() {
     for (is_reserved, is_lost) in [(false, false), (true, false), (false, true), (true, true)] {
         let fleet = Fleet::new(3, MS);
         let hour = 3_600 * SECOND;
-        let mut guard = hold_beside_a_hanging_node(&fleet, fleet.process().lock("r").ttl(hour));
+        let guard = hold_beside_a_hanging_node(&fleet, fleet.process().lock("r").ttl(hour));
         let third = &fleet.nodes()[2];
         fleet.sim.block_on(async {
             third.acquire(&name, &other, Ttl::MAX).await.unwrap();

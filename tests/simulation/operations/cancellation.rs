@@ -266,7 +266,7 @@ fn a_vote_after_the_release_of_a_lease_expires_with_its_ttl() {
 fn a_dropped_extend_does_not_change_the_guard() {
     at_every_point(|seed, polls, pause| {
         let fixture = CancellationTest::new(seed);
-        let mut guard = fixture.acquire();
+        let guard = fixture.acquire();
         fixture.sim.advance(TTL / 2);
         let before = guard.lease().until();
         let done = fixture.poll_and_drop(guard.extend(TTL), polls, pause);

@@ -28,7 +28,7 @@ fn a_hung_minority_costs_no_time() {
         };
         sim.block_on(async {
             let start = sim.now();
-            let mut guard = redlock.lock("r").try_acquire().await.unwrap().unwrap();
+            let guard = redlock.lock("r").try_acquire().await.unwrap().unwrap();
             expect_round_trip("acquiring", start);
             let start = sim.now();
             guard.extend(Duration::from_secs(20)).await.unwrap();

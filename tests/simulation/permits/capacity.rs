@@ -359,7 +359,7 @@ impl Task {
         });
         self.record(&guards, is_alone);
         self.client.sleep(self.up_to(self.ttl)).await;
-        for mut guard in guards {
+        for guard in guards {
             match self.random().below(4) {
                 0 => drop(guard),
                 1 => {

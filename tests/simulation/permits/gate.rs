@@ -285,7 +285,7 @@ fn errors_have_the_name_that_the_user_gave() {
             .timeout(SECOND)
             .build()
             .unwrap();
-        let mut guards = fleet.sim.block_on(call(&redlock)).unwrap();
+        let guards = fleet.sim.block_on(call(&redlock)).unwrap();
         let timed_out = fleet.sim.block_on(call(&redlock)).unwrap_err();
         fleet.nodes().iter().for_each(|node| node.crash());
         let unavailable = fleet.sim.block_on(call(&fleet.process())).unwrap_err();

@@ -87,7 +87,7 @@ pub(crate) fn is_kept_for_the_minimum_hold_time(recorder: &Recorder) -> CheckRes
             fixture.cluster.nodes()[..2]
                 .iter()
                 .for_each(|node| node.evict(&resource));
-            let mut guard = guard;
+            let guard = guard;
             drop(fixture.sim.block_on(guard.extend(TTL)));
             drop(fixture.sim.block_on(guard.release()));
             let left = fixture.cluster.nodes()[2].keys().len();
@@ -210,7 +210,7 @@ pub(crate) fn reports_a_lost_quorum(recorder: &Recorder) -> CheckResult {
         format!("reported after {after:?}")
     })?;
     let extended = fixture.sim.block_on({
-        let mut guard = guard;
+        let guard = guard;
         async move { guard.extend(TTL).await }
     });
     let without_requests = matches!(extended, Err(Error::Lost { report: None, .. }));

@@ -62,7 +62,7 @@ pub(crate) fn restores_keys_again(recorder: &Recorder) -> CheckResult {
     let fixture = HoldingTest::new(recorder, 3);
     let (_, redlock) = fixture.client();
     let redlock = redlock.build().expect("valid");
-    let mut guard = fixture.acquire(&redlock);
+    let guard = fixture.acquire(&redlock);
     fixture.sim.advance(TTL / 2);
     fixture.cluster.nodes()[index(fixture.random(), 3)].evict(guard.resource());
     fixture
@@ -98,7 +98,7 @@ pub(crate) fn leaves_no_restored_keys(recorder: &Recorder) -> CheckResult {
     let (_, redlock) = fixture.client();
     let redlock = redlock.renewal(Renewal::off()).build().expect("valid");
     for _ in 0..ROUNDS {
-        let mut guard = fixture.acquire(&redlock);
+        let guard = fixture.acquire(&redlock);
         fixture.sim.advance(NODE_TIMEOUT);
         fixture.cluster.nodes()[index(fixture.random(), 3)].evict(guard.resource());
         fixture
@@ -175,7 +175,7 @@ pub(crate) fn is_renewed_after_each_extension(recorder: &Recorder) -> CheckResul
         .renewal(Renewal::every(interval))
         .build()
         .expect("valid");
-    let mut guard = fixture.acquire(&redlock);
+    let guard = fixture.acquire(&redlock);
     for round in 0..ROUNDS {
         fixture.sim.advance(random.between(Duration::ZERO, TTL));
         let ttl = random.between(NODE_TIMEOUT * 2, TTL * 2);
@@ -197,7 +197,7 @@ pub(crate) fn can_be_extended_while_renewed(recorder: &Recorder) -> CheckResult 
         .random(Arc::new(SimRandom::new(recorder.seed())))
         .runtime(client.shared());
     let redlock = redlock.ttl(SHORT_TTL).build().expect("valid");
-    let mut guard = fixture.acquire(&redlock);
+    let guard = fixture.acquire(&redlock);
     // Too slow for renewals, which time out after a quarter of the short TTL.
     let fastest = SHORT_TTL * 13 / 100;
     let slowest = SHORT_TTL * 16 / 100;
