@@ -505,7 +505,7 @@ fn the_test_lock_is_released_even_if_the_answer_is_lost() {
 fn invalid_lock_settings_are_usage_errors() {
     let cli = TestCli::start();
     for (args, expected) in [
-        (&["--ttl", "0s"][..], "below a millisecond"),
+        (&["--ttl", "0s"][..], "TTL must be at least 1ms"),
         (&["--ttl", "1000years"], "above"),
         (&["--node-timeout", "0s"], "timeout"),
         (&["--node-timeout", "1000years"], "timeout"),

@@ -247,8 +247,8 @@ fn invalid_arguments_are_usage_errors() {
             "10s for seconds, 10ms for milliseconds",
         ),
         (&["lock", "a", "soon"], "looks like 500ms"),
-        (&["lock", "a", "0s"], "below a millisecond"),
-        (&["lock", "", "10s"], "empty name"),
+        (&["lock", "a", "0s"], "TTL must be at least 1ms"),
+        (&["lock", "", "10s"], "name must not be empty"),
         (&["lock", "a"], "<TTL>"),
         (
             &["lock", "a", "100ms", "--node-timeout", "100ms"],

@@ -2,21 +2,24 @@ use std::{error::Error, fmt, sync::Arc, time::Duration};
 
 use crate::types::{Delivery, Failure, FailureKind};
 
-/// An error from a request to a node. The message names the node, the problem and its cause.
+/// The error returned when a request to a node fails.
+///
+/// The message identifies the node, the problem and the underlying cause.
 #[derive(Clone, Debug)]
 pub struct NodeError {
     label: Arc<str>,
     failure: Failure,
-    /// The timeout that has passed, or the time until the quarantine ends.
+    /// The timeout that elapsed, or the time remaining in the quarantine.
     time: Option<Duration>,
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
 impl NodeError {
-    /// An error of the node with this label.
+    /// Creates an error for the node with the given label.
     ///
-    /// Its delivery is [`Delivery::Unknown`]: the node may have executed the request, so the
-    /// lock is released there. Use [`with_delivery`](Self::with_delivery) if more is known.
+    /// The delivery defaults to [`Delivery::Unknown`], meaning that the node may have executed the
+    /// request and will be sent a release. Use [`with_delivery`](Self::with_delivery) if you know
+    /// what happened to the request.
     #[must_use]
     pub fn new(label: impl Into<Arc<str>>, kind: FailureKind) -> Self {
         Self {
@@ -27,13 +30,13 @@ impl NodeError {
         }
     }
 
-    /// Creates the error for a request that the node does not support.
+    /// Creates an error for a request that the node does not support.
     #[must_use]
     pub fn unsupported(label: impl Into<Arc<str>>) -> Self {
         Self::new(label, FailureKind::Unsupported).with_delivery(Delivery::NotSent)
     }
 
-    /// Creates the error for a node that did not answer within `timeout`.
+    /// Creates an error for a node that did not respond within `timeout`.
     #[must_use]
     pub fn timed_out(label: impl Into<Arc<str>>, timeout: Duration) -> Self {
         Self {
@@ -42,8 +45,8 @@ impl NodeError {
         }
     }
 
-    /// Creates the error for a request that was refused because the node's restart quarantine lasts
-    /// for another `remaining`.
+    /// Creates an error for a request that was refused because the node is in a restart quarantine.
+    /// `remaining` is the time left in the quarantine.
     #[must_use]
     pub fn quarantined(label: impl Into<Arc<str>>, remaining: Duration) -> Self {
         Self {
@@ -59,34 +62,37 @@ impl NodeError {
         self
     }
 
-    /// Adds the cause, such as the error of a client library. It must not contain passwords.
+    /// Attaches the underlying cause, such as a client library error. The cause must not contain
+    /// passwords.
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         self.source = Some(Arc::from(source.into()));
         self
     }
 
-    /// The label of the node.
+    /// Returns the node's label.
     pub fn label(&self) -> &str {
         &self.label
     }
 
-    /// What went wrong.
+    /// Returns the kind of failure.
     pub const fn kind(&self) -> FailureKind {
         self.failure.kind
     }
 
-    /// Whether the node may have executed the request.
+    /// Returns whether the node may have executed the request.
     pub const fn delivery(&self) -> Delivery {
         self.failure.delivery
     }
 
-    /// The cause, such as the error of a client library. It can be downcast.
+    /// Returns the underlying cause, such as a client library error, which you can downcast to its
+    /// concrete type.
     pub fn cause(&self) -> Option<&(dyn Error + 'static)> {
         self.source.as_deref().map(|source| source as _)
     }
 
-    /// The time left in the node's restart quarantine, if that caused the error.
+    /// Returns the time left in the node's restart quarantine, or `None` if the error has another
+    /// cause.
     pub const fn quarantine(&self) -> Option<Duration> {
         match self.failure.kind {
             FailureKind::Quarantined => self.time,
@@ -94,7 +100,7 @@ impl NodeError {
         }
     }
 
-    /// The kind of failure, and whether the node may have executed the request.
+    /// Returns the [`kind`](Self::kind) and [`delivery`](Self::delivery) as a single value.
     pub const fn failure(&self) -> Failure {
         self.failure
     }
@@ -105,11 +111,11 @@ impl fmt::Display for NodeError {
         write!(f, "{} {}", self.label, self.failure.kind)?;
         match (self.time, self.failure.kind) {
             (Some(remaining), FailureKind::Quarantined) => {
-                // Rounded up, so that the quarantine has ended by then.
+                // Round up so that the quarantine is really over after the reported time.
                 let seconds = remaining.as_nanos().div_ceil(1_000_000_000);
                 write!(
                     f,
-                    " for {seconds} s more: it restarted, and may have forgotten locks"
+                    " for another {seconds} s: it restarted and may have lost locks"
                 )?;
             }
             (Some(after), _) if after < Duration::from_millis(1) => write!(f, " after {after:?}")?,
@@ -162,7 +168,7 @@ mod tests {
         let restarted = NodeError::quarantined("a", remaining);
         assert_eq!(
             restarted.to_string(),
-            "a is in quarantine for 12 s more: it restarted, and may have forgotten locks"
+            "a is in quarantine for another 12 s: it restarted and may have lost locks"
         );
         assert_eq!(restarted.quarantine(), Some(remaining));
         assert_eq!(restarted.delivery(), Delivery::Refused);

@@ -7,11 +7,11 @@ use super::{
 };
 use crate::types::{Fence, Moment, NodeResponse, Ttl, Vote};
 
-/// One attempt to acquire a lock: one request to every node. The result is a [`HeldLock`] or a
-/// failure.
+/// The state machine for a single attempt to acquire a lock.
 ///
-/// The caller sends the requests when it starts the attempt, and reports each response. After a
-/// failure, or to cancel the attempt, it calls [`abort`](Self::abort) and follows the
+/// An attempt consists of one request to every node, and either produces a [`HeldLock`] or fails.
+/// The caller starts the attempt, sends the requests and reports each response. If the attempt
+/// fails or is canceled, the caller must call [`abort`](Self::abort) and carry out the resulting
 /// [`CleanupPlan`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Attempt {
@@ -19,7 +19,7 @@ pub struct Attempt {
     ttl: Ttl,
     timing: Timing,
     round: Round,
-    /// The nodes that have not answered. Unlike the [`Round`], this set keeps them after a timeout.
+    /// Nodes that haven't responded. Unlike in the [`Round`], they remain pending after a timeout.
     pending: NodeSet,
     fencing: Fencing,
 }
@@ -28,9 +28,9 @@ pub struct Attempt {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Fencing {
     Off,
-    /// The confirmation starts when a majority has granted the lock.
+    /// Fencing is enabled. Confirmation starts once a majority has granted the lock.
     On(Option<FenceConfirmation>),
-    /// No fencing token can be confirmed any more.
+    /// It is no longer possible to confirm a fencing token.
     Failed(RoundOutcome),
 }
 
@@ -39,8 +39,8 @@ enum Fencing {
 pub enum AttemptProgress {
     /// More responses are needed.
     Undecided,
-    /// These nodes have granted the lock, but must raise their fence counter to this value. The
-    /// caller must now request this.
+    /// These nodes granted the lock, but their fencing counters are too low. The caller must now
+    /// ask them to raise their counters to this value.
     RaiseFence(NodeSet, Fence),
     /// The lock is held.
     Granted(HeldLock),
@@ -48,20 +48,22 @@ pub enum AttemptProgress {
     Failed(RoundOutcome),
 }
 
-/// The nodes on which to release the key after a failed or cancelled attempt.
+/// The nodes that need a release after a failed or canceled attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CleanupPlan {
-    /// Nodes that may have a key of this attempt. The caller must request its release now.
+    /// Nodes that may have this attempt's key. The caller must send them a release immediately.
     pub release_now: NodeSet,
-    /// Nodes that have not answered yet. When a node has answered, and
-    /// [may have a key](NodeResponse::may_have_key), the caller must request its release. An
-    /// earlier release could overtake the request that sets the key.
+    /// Nodes that haven't responded yet. The caller must wait for each response, then send a
+    /// release if the node [may have the key](NodeResponse::may_have_key). A release sent any
+    /// earlier could overtake the request that sets the key.
     pub release_when_answered: NodeSet,
 }
 
 impl Attempt {
-    /// Starts an attempt. `now` must be read before the first request is sent, because the lock's
-    /// validity is counted from it.
+    /// Starts an attempt.
+    ///
+    /// `now` must be read before the first request is sent, because the lock's validity is measured
+    /// from that moment.
     #[must_use]
     pub fn start(quorum: Quorum, ttl: Ttl, timing: Timing, now: Moment) -> Self {
         let deadline = timing.valid_until(now, ttl);
@@ -75,14 +77,15 @@ impl Attempt {
         }
     }
 
-    /// Enables fencing for this attempt. The requests must then include the fence counter.
+    /// Enables fencing for this attempt. The caller's requests must then ask for the fencing
+    /// counter.
     #[must_use]
     pub const fn fenced(mut self) -> Self {
         self.fencing = Fencing::On(None);
         self
     }
 
-    /// Processes the response of a node. `now` must be read after the response arrived.
+    /// Processes a node's response. `now` must be read after the response arrives.
     pub fn answered(
         &mut self,
         node: usize,
@@ -103,8 +106,8 @@ impl Attempt {
         self.progress(now)
     }
 
-    /// Processes the response to a request to [raise](AttemptProgress::RaiseFence) the fence
-    /// counter. `now` must be read after the response arrived.
+    /// Processes a node's response to a [`RaiseFence`](AttemptProgress::RaiseFence) request. `now`
+    /// must be read after the response arrives.
     pub fn fence_raised(
         &mut self,
         node: usize,
@@ -117,8 +120,8 @@ impl Attempt {
         self.progress(now)
     }
 
-    /// Ends the wait for responses: nodes that have not answered yet count as failed. The attempt
-    /// is always decided after this.
+    /// Stops waiting for responses and counts the outstanding requests as failed. This always
+    /// decides the attempt.
     pub fn timed_out(&mut self, now: Moment) -> AttemptProgress {
         self.round.close(now);
         if let Fencing::On(Some(confirmation)) = &mut self.fencing {
@@ -127,7 +130,7 @@ impl Attempt {
         self.progress(now)
     }
 
-    /// Ends the attempt without a lock. This is possible at any time.
+    /// Abandons the attempt and returns the cleanup it requires. This can be called at any time.
     #[must_use]
     pub fn abort(&self) -> CleanupPlan {
         CleanupPlan {
@@ -136,25 +139,26 @@ impl Attempt {
         }
     }
 
-    /// The nodes that have not answered the request to acquire the lock.
+    /// Returns the nodes that haven't responded to the acquire request.
     pub const fn pending(&self) -> NodeSet {
         self.pending
     }
 
-    /// The responses of all nodes, including those that arrived after the attempt was decided.
+    /// Returns every node's response, including any that arrived after the attempt was decided.
     pub const fn responses(&self) -> &Responses {
         &self.round.responses
     }
 
-    /// When the attempt started. The lock's validity is counted from this moment.
+    /// Returns the attempt's start time, from which the lock's validity is measured.
     pub const fn started(&self) -> Moment {
         self.started
     }
 
-    /// When the key has expired on every node, so that requests to release it are no longer needed.
+    /// Returns the time by which the key will have expired on every node, making further releases
+    /// unnecessary.
     ///
-    /// A node that has answered by `now` may have set its key only just before, however long ago it
-    /// was asked.
+    /// A node that has responded by `now` may have only just set its key, no matter how long ago
+    /// the request was sent.
     pub fn expired_everywhere_at(&self, now: Moment) -> Moment {
         let since_answer = now.after(self.timing.longest_key_life(self.ttl));
         self.timing
@@ -162,7 +166,7 @@ impl Attempt {
             .max(since_answer)
     }
 
-    /// The nodes that have answered and may have a key that must be released.
+    /// Returns the nodes that have responded and may have a key to release.
     fn may_have_key(&self) -> NodeSet {
         self.responses().may_have_key().difference(self.pending)
     }
@@ -179,8 +183,8 @@ impl Attempt {
         }
     }
 
-    /// A majority has granted the lock. If the lock needs a fencing token, a majority must confirm
-    /// that too.
+    /// Continues the attempt once a majority has granted the lock. A fenced lock also needs a
+    /// majority to confirm its fencing token.
     fn confirm_fence(&mut self, now: Moment) -> AttemptProgress {
         let confirmation = match &mut self.fencing {
             Fencing::Off => return AttemptProgress::Granted(self.held_lock(None)),
@@ -218,7 +222,7 @@ impl Attempt {
         }
     }
 
-    /// Fails the attempt for good: later responses cannot confirm a fencing token.
+    /// Fails the attempt permanently, so that later responses can't confirm a fencing token.
     fn fail_fencing(&mut self, outcome: RoundOutcome) -> AttemptProgress {
         self.fencing = Fencing::Failed(outcome);
         AttemptProgress::Failed(outcome)

@@ -6,19 +6,19 @@ use super::{
 };
 use crate::types::{Fence, NodeResponse, Vote};
 
-/// Chooses the fencing token of a lock, and confirms it on a majority of the nodes.
+/// Chooses a lock's fencing token and confirms it on a majority of nodes.
 ///
-/// Each node has a counter per resource, which grows whenever the node sets the key for a new
-/// holder. The fence is the highest counter among the first majority of votes. A node *confirms* it
-/// if its counter has exactly this value while the key belongs to this attempt. Nodes with a lower
-/// counter must raise it first.
+/// Each node keeps a per-resource counter that increases whenever the node sets the key for a new
+/// holder. The fencing token is the highest counter among the first majority to grant the lock. A
+/// node *confirms* the token if its counter has exactly that value while the key belongs to this
+/// attempt. Nodes with a lower counter must raise it first.
 ///
-/// Two majorities share a node, and that node's counter grew between the two confirmations. So
-/// every holder has a larger fence than the one before, no matter how wrong clocks are or how late
-/// messages arrive.
+/// Any two majorities share a node, and that node's counter increased between the two
+/// confirmations. Every holder therefore gets a strictly greater fencing token than the previous
+/// holder, regardless of clock errors or message delays.
 ///
-/// A counter above the fence confirms nothing. It shows that the node has lost the key and set it
-/// again, and another holder may have had the same fence in between.
+/// A counter above the fencing token is not a confirmation. It indicates that the node lost the key
+/// and set it again, so another holder may have had the same fencing token in between.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct FenceConfirmation {
     quorum: Quorum,
@@ -26,18 +26,17 @@ pub(super) struct FenceConfirmation {
     /// [confirmed](Self::is_confirmed).
     pub(super) fence: Fence,
     confirmed: NodeSet,
-    /// Nodes that have granted the lock with a lower counter, and have not received a request to
-    /// raise it.
+    /// Nodes that granted the lock with a lower counter and haven't been asked to raise it yet.
     below: NodeSet,
-    /// Nodes that have not answered the request to raise their counter.
+    /// Nodes that have been asked to raise their counter and haven't responded.
     raise_pending: NodeSet,
     /// Nodes that do not report a counter, and nodes that failed to raise it.
     pub(super) failed: NodeSet,
 }
 
 impl FenceConfirmation {
-    /// Chooses the fence from the responses of a majority that granted the lock.
-    /// `None` if none of them has reported a counter.
+    /// Chooses the fencing token from the responses of the majority that granted the lock. Returns
+    /// `None` if none of those nodes reported a counter.
     pub(super) fn start(responses: &Responses) -> Option<Self> {
         let counter = |node| responses.get(node).and_then(NodeResponse::fence);
         let fence = responses.granted().iter().filter_map(counter).max()?;
@@ -66,14 +65,15 @@ impl FenceConfirmation {
         nodes.insert(node);
     }
 
-    /// The nodes that must now raise their counter to the fence. Each node is returned once.
+    /// Returns the nodes that must now raise their counter to the fencing token. Each node is only
+    /// returned once.
     pub(super) fn nodes_to_raise(&mut self) -> NodeSet {
         let nodes = mem::replace(&mut self.below, NodeSet::EMPTY);
         self.raise_pending = self.raise_pending.union(nodes);
         nodes
     }
 
-    /// Records a node's answer to the request to raise its counter. Only the first answer counts.
+    /// Records a node's response to a raise request. Only its first response counts.
     pub(super) fn raise_answered(&mut self, node: usize, response: NodeResponse) {
         if !self.raise_pending.remove(node) {
             return;
@@ -104,7 +104,8 @@ impl FenceConfirmation {
         self.confirmed.len() >= self.quorum.majority()
     }
 
-    /// Whether the fence can still be confirmed, if the `pending` nodes may still grant the lock.
+    /// Returns `true` if the fencing token can still be confirmed, given that the `pending` nodes
+    /// may yet grant the lock.
     pub(super) fn is_possible(&self, pending: NodeSet) -> bool {
         let candidates = self
             .confirmed

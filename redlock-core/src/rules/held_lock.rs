@@ -6,10 +6,10 @@ use super::{
 };
 use crate::types::{Fence, LossReason, Moment, NodeResponse, Ttl, Vote};
 
-/// A lock that a majority of the nodes has granted: how long it is valid, which nodes have its key,
-/// and how it ended.
+/// The state of a lock that a majority of nodes has granted.
 ///
-/// [`extend`](Self::extend) starts an [`Extension`](super::Extension).
+/// This tracks how long the lock is valid, which nodes have its key, and how it ended (released,
+/// lost or detached). Call [`extend`](Self::extend) to start an [`Extension`](super::Extension).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct HeldLock {
     pub(super) quorum: Quorum,
@@ -20,13 +20,13 @@ pub struct HeldLock {
     pub(super) is_end_known: bool,
     /// True until the first extension of an adopted lease has succeeded.
     pub(super) is_adopting: bool,
-    /// The end of the maximum hold time. No extension goes beyond it.
+    /// When the maximum hold time elapses. Extensions never move the validity past this point.
     pub(super) max_hold_end: Moment,
     pub(super) expired_everywhere_at: Moment,
     pub(super) nodes: HolderNodes,
     /// How many extensions have started.
     pub(super) extensions: u64,
-    /// The highest number of an extension that has succeeded.
+    /// The highest sequence number of any successful extension.
     pub(super) last_success: u64,
     /// `None` while the lock is held. An expired lock counts as held until its loss is reported.
     pub(super) end: Option<LockEnd>,
@@ -38,12 +38,12 @@ pub struct HeldLock {
 pub(super) struct HolderNodes {
     /// Nodes that have the key, according to their latest vote.
     pub(super) confirmed: NodeSet,
-    /// Nodes that may have the key. All others certainly do not: they refused, or no request
-    /// reached them.
+    /// Nodes that may have the key. The others definitely don't, because they either refused or
+    /// never received a request.
     pub(super) possible: NodeSet,
-    /// Nodes that have not answered a request to acquire the lock or to restore its key.
+    /// Nodes with an outstanding acquire or restore request.
     pub(super) pending: NodeSet,
-    /// The pending nodes with a request to restore the key. A restored key is not a vote.
+    /// The subset of `pending` whose request is a restore. A restored key doesn't count as a vote.
     pub(super) restoring: NodeSet,
     /// See [`HeldLock::restored`].
     pub(super) restored: NodeSet,
@@ -57,30 +57,30 @@ pub enum LockEnd {
     Released,
     /// It was lost.
     Lost(LossReason),
-    /// Another holder continues with the same token, so its keys must not be deleted.
+    /// The lock was handed to another holder with the same token, so its keys must not be deleted.
     Detached,
 }
 
-/// What to do after a late response to the request that acquired a lock.
+/// The action to take after a late response to an acquire request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LateResponse {
     /// Do nothing. If the node set the key, it is part of the lock.
     Keep,
-    /// The lock has ended, so the caller must request the release of the node's key.
+    /// The lock has ended, so the caller must send the node a release.
     Release,
 }
 
-/// The loss of a lock.
+/// Describes why a lock was lost and what cleanup it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Loss {
     /// Why the lock was lost.
     pub reason: LossReason,
-    /// The nodes that must now release the lock. Empty if the lock had ended before.
+    /// The nodes that must now be sent a release. This is empty if the lock had already ended.
     pub release: NodeSet,
 }
 
 impl HeldLock {
-    /// A lock that was requested at `started`. The caller records which nodes have it.
+    /// Creates a lock that was requested at `started`. The caller records which nodes have its key.
     pub(super) fn new(quorum: Quorum, timing: Timing, ttl: Ttl, started: Moment) -> Self {
         let max_hold_end = timing.max_hold_end(started);
         Self {
@@ -99,11 +99,11 @@ impl HeldLock {
         }
     }
 
-    /// Rebuilds a lock from a lease, so that [`extend`](Self::extend) can take it over. Any node
-    /// may have its key.
+    /// Rebuilds a lock from a lease so that [`extend`](Self::extend) can adopt it. Any node may
+    /// have its key.
     ///
-    /// `until` is when the lease expires. `None` if this process does not know it: then only the
-    /// nodes show whether it is still held.
+    /// `until` is the lease's expiry time, or `None` if this process doesn't know it. In that case,
+    /// only the nodes can tell whether the lock is still held.
     #[must_use]
     pub fn resume(
         quorum: Quorum,
@@ -120,35 +120,35 @@ impl HeldLock {
         lock
     }
 
-    /// The same lock, with this fencing token.
+    /// Sets the lock's fencing token.
     pub(crate) const fn with_fence(mut self, fence: Option<Fence>) -> Self {
         self.fence = fence;
         self
     }
 
-    /// The fencing token, if the lock has one. It never changes.
+    /// Returns the fencing token, if the lock has one. It never changes.
     pub const fn fence(&self) -> Option<Fence> {
         self.fence
     }
 
-    /// When the lock expires unless it is extended.
+    /// Returns when the lock will expire unless it is extended.
     pub const fn valid_until(&self) -> Moment {
         self.valid_until
     }
 
-    /// Whether the lock expires at the end of its maximum hold time, so that extending it has no
-    /// effect.
+    /// Returns `true` if the lock's validity already reaches its maximum hold time, so extending it
+    /// would have no effect.
     pub fn is_at_max_hold(&self) -> bool {
         self.valid_until == self.max_hold_end
     }
 
-    /// Whether the lock is held at `now`.
+    /// Returns `true` if the lock is held at `now`.
     #[must_use]
     pub fn is_valid(&self, now: Moment) -> bool {
         self.end.is_none() && now < self.valid_until
     }
 
-    /// How long the lock is still valid. Zero if it is not held.
+    /// Returns the lock's remaining validity, or zero if it isn't held.
     #[must_use]
     pub fn remaining(&self, now: Moment) -> Duration {
         if self.end.is_none() {
@@ -158,41 +158,43 @@ impl HeldLock {
         }
     }
 
-    /// The nodes that have the key, according to their latest vote.
+    /// Returns the nodes that have the key, according to their latest vote.
     pub const fn confirmed(&self) -> NodeSet {
         self.nodes.confirmed
     }
 
-    /// The nodes that may have the key, and must release it when the lock ends.
+    /// Returns the nodes that may have the key and need a release when the lock ends.
     pub const fn may_have_key(&self) -> NodeSet {
         self.nodes.possible
     }
 
-    /// The nodes that have not answered a request to acquire the lock or to restore its key.
+    /// Returns the nodes with an outstanding acquire or restore request.
     pub const fn pending(&self) -> NodeSet {
         self.nodes.pending
     }
 
-    /// The nodes on which failed extensions have restored the key, since the last successful one.
+    /// Returns the nodes where failed extensions have restored the key since the last successful
+    /// extension.
     pub const fn restored(&self) -> NodeSet {
         self.nodes.restored
     }
 
-    /// When the key has expired on every node, so that requests to release it are no longer needed.
+    /// Returns the time by which the key will have expired on every node, making further releases
+    /// unnecessary.
     pub const fn expired_everywhere_at(&self) -> Moment {
         self.expired_everywhere_at
     }
 
-    /// How the lock ended. `None` while it is held, and until the loss of an expired lock is
-    /// reported.
+    /// Returns how the lock ended, or `None` if it is still held. An expired lock also returns
+    /// `None` until its loss is reported.
     pub const fn end(&self) -> Option<LockEnd> {
         self.end
     }
 
-    /// Processes the response of a [pending](Self::pending) node.
+    /// Processes a [pending](Self::pending) node's response.
     ///
-    /// While the lock is held, a late grant counts as one more vote. It never revives a lock that
-    /// has ended.
+    /// While the lock is held, a late grant of the original acquire counts as an additional vote. A
+    /// late grant never revives a lock that has ended.
     pub fn late_response(&mut self, node: usize, response: NodeResponse) -> LateResponse {
         self.nodes.pending.remove(node);
         let was_restoring = self.nodes.restoring.remove(node);
@@ -212,12 +214,12 @@ impl HeldLock {
         }
     }
 
-    /// Ends the lock, which is invalid from now on. *After that*, the caller must send a release to
-    /// the returned nodes. `None` if the lock has already ended.
+    /// Invalidates the lock and returns the nodes to release it on, or `None` if it has already
+    /// ended. The caller must send the releases, but only *after* this call.
     ///
-    /// [Pending](Self::pending) nodes are left out: the release must not overtake the request that
-    /// sets the key. [`late_response`](Self::late_response) returns whether they have to release
-    /// it.
+    /// [Pending](Self::pending) nodes are excluded, because a release must not overtake the request
+    /// that sets the key. When one of them responds, [`late_response`](Self::late_response) reports
+    /// whether it needs a release.
     pub fn finish(&mut self) -> Option<NodeSet> {
         if self.end.is_some() {
             return None;
@@ -226,10 +228,10 @@ impl HeldLock {
         Some(self.nodes.possible.difference(self.nodes.pending))
     }
 
-    /// Marks the lock as lost if it expires within `lead`. `None` if it is valid for longer, or has
-    /// already ended.
+    /// Marks the lock as lost if it expires within `lead`. Returns `None` if it is valid for longer
+    /// or has already ended.
     ///
-    /// Timers are not exact, so a loss is reported a little early rather than late.
+    /// Timers are imprecise, so a loss is reported slightly early rather than late.
     pub fn expire(&mut self, now: Moment, lead: Duration) -> Option<Loss> {
         let has_expired = now.after(lead) >= self.valid_until;
         if has_expired && self.end.is_none() {
@@ -261,7 +263,7 @@ impl HeldLock {
         }
     }
 
-    /// Records whether a node has the key, if its response shows that.
+    /// Records whether a node has the key, if its response is a vote.
     pub(super) fn record_vote(&mut self, node: usize, response: NodeResponse) {
         match response {
             NodeResponse::Vote(Vote::Granted { .. }) => {

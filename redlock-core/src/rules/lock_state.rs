@@ -9,33 +9,34 @@ use crate::types::{KeyState, Token};
 pub enum LockState {
     /// The resource is free.
     Free,
-    /// A client holds the lock: a majority of the nodes has a key with its token.
+    /// A client holds the lock, meaning that a majority of nodes store its token.
     #[non_exhaustive]
     Held {
         /// The holder's token.
         token: Token,
-        /// The lock is held for at least this long, even if the holder does not extend it. Zero if
-        /// it is about to expire; `None` if too few nodes know the expiry of their key.
+        /// A lower bound on how long the lock remains held if the holder doesn't extend it. This is
+        /// zero if the lock is about to expire, and `None` if too few nodes know their key's
+        /// expiry.
         remaining: Option<Duration>,
     },
-    /// The lock was released, and is kept for a moment for the next waiter.
+    /// The lock has been released and is briefly reserved for the next waiter.
     Reserved,
-    /// No client holds the lock, but too many nodes have a key for it to be acquired now.
+    /// No client holds the lock, but it can't be acquired yet because too many nodes have a key.
     ///
-    /// Either several clients are trying at the same time, or the keys of an earlier attempt or
-    /// lock are about to be deleted.
+    /// Either multiple clients are competing for the lock, or keys left over from an earlier
+    /// attempt or lock are about to be deleted.
     Split,
-    /// Too few nodes answered to determine the state.
+    /// Too few nodes responded to determine the state.
     Unknown,
 }
 
 impl LockState {
-    /// Evaluates the answers of the nodes; `None` stands for a node that did not answer. `age` is
-    /// the time since the requests were sent.
+    /// Determines the state from the nodes' responses, where `None` represents a node that didn't
+    /// respond. `age` is the time since the requests were sent.
     ///
-    /// The result is certain, whatever the missing answers are, with two exceptions: a
-    /// resource that is [`Split`](Self::Split) or [`Reserved`](Self::Reserved) may be
-    /// [`Free`](Self::Free), and a lock may be held for longer than `remaining`.
+    /// The result holds regardless of what the missing responses would have been, with two
+    /// exceptions: a resource reported as [`Split`](Self::Split) or [`Reserved`](Self::Reserved)
+    /// may actually be [`Free`](Self::Free), and a lock may be held for longer than `remaining`.
     #[must_use]
     #[doc(hidden)]
     pub fn of(quorum: Quorum, answers: &[Option<KeyState>], age: Duration, drift: Drift) -> Self {
@@ -54,8 +55,9 @@ impl LockState {
         }
 
         for (&token, times) in &mut times_by_token {
-            // The key that completes a majority, if there is one, decides how long the lock is
-            // held. Unknown times are sorted last, so the result is never too long.
+            // With the longest-lived keys first, the one that completes a majority (if any)
+            // determines how long the lock is held. Unknown times sort last, so we never
+            // overestimate.
             times.sort_unstable_by(|one, other| other.cmp(one));
             if let Some(remaining) = times.get(majority.saturating_sub(1)) {
                 let remaining = remaining.map(|time| drift.within(time).saturating_sub(age));
@@ -79,7 +81,7 @@ impl LockState {
         }
     }
 
-    /// Whether a client holds the lock. `None` if this is [unknown](Self::Unknown).
+    /// Returns whether a client holds the lock, or `None` if the state is [unknown](Self::Unknown).
     pub const fn is_held(&self) -> Option<bool> {
         match self {
             Self::Held { .. } => Some(true),

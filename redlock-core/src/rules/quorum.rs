@@ -2,56 +2,54 @@ use std::{fmt, iter};
 
 use crate::types::ConfigError;
 
-/// How many of the nodes must agree on a lock: always a strict majority.
+/// The number of nodes that must agree on a lock, which is always a strict majority.
 ///
-/// Any two majorities have a node in common, so two clients cannot hold a lock at the same time.
-/// The number is not configurable, because a smaller one would break this.
+/// Any two majorities have a node in common, so two clients can't hold a lock at the same time. The
+/// quorum size isn't configurable, because a smaller quorum would break mutual exclusion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Quorum {
     nodes: u8,
 }
 
 impl Quorum {
-    /// The largest possible number of nodes.
+    /// The maximum number of nodes.
     pub const MAX_NODES: usize = 64;
 
-    /// The quorum of this many nodes.
+    /// Creates the quorum for the given number of nodes.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] for zero nodes, and for more than [`MAX_NODES`](Self::MAX_NODES).
+    /// Returns a [`ConfigError`] if `nodes` is zero or exceeds [`MAX_NODES`](Self::MAX_NODES).
     #[doc(hidden)]
     pub fn of(nodes: usize) -> Result<Self, ConfigError> {
         match u8::try_from(nodes) {
-            Ok(0) => Err(ConfigError::new(
-                "a redlock needs at least one node, none was given",
-            )),
+            Ok(0) => Err(ConfigError::new("at least one node is required")),
             Ok(count) if nodes <= Self::MAX_NODES => Ok(Self { nodes: count }),
             _ => Err(ConfigError::new(format!(
-                "{nodes} nodes were given, the maximum is {}",
+                "at most {} nodes are supported, got {nodes}",
                 Self::MAX_NODES
             ))),
         }
     }
 
-    /// The number of nodes.
+    /// Returns the total number of nodes.
     pub fn nodes(self) -> usize {
         usize::from(self.nodes)
     }
 
-    /// The number of nodes that must agree.
+    /// Returns the number of nodes that must agree.
     pub fn majority(self) -> usize {
         (self.nodes() / 2).saturating_add(1)
     }
 
-    /// The number of nodes that make a majority impossible if they refuse or fail.
+    /// Returns how many nodes must refuse or fail to make a majority impossible.
     pub fn blocking_minority(self) -> usize {
         self.nodes()
             .saturating_sub(self.majority())
             .saturating_add(1)
     }
 
-    /// All nodes.
+    /// Returns the set of all nodes.
     pub fn all(self) -> NodeSet {
         // There are between 1 and 64 nodes.
         NodeSet(u64::MAX >> 64_u8.saturating_sub(self.nodes))
@@ -67,8 +65,8 @@ impl NodeSet {
     /// The empty set.
     pub const EMPTY: Self = Self(0);
 
-    /// Adds a node. Returns whether it is new. Indexes from [`Quorum::MAX_NODES`] on do not exist
-    /// and are ignored.
+    /// Adds a node, returning `true` if it wasn't already present. Indexes at or above
+    /// [`Quorum::MAX_NODES`] are ignored.
     #[doc(hidden)]
     pub fn insert(&mut self, node: usize) -> bool {
         let is_new = !self.contains(node);
@@ -76,7 +74,7 @@ impl NodeSet {
         is_new
     }
 
-    /// Removes a node. Returns whether the set contained it.
+    /// Removes a node, returning `true` if it was present.
     #[doc(hidden)]
     pub fn remove(&mut self, node: usize) -> bool {
         let was_there = self.contains(node);
@@ -84,44 +82,44 @@ impl NodeSet {
         was_there
     }
 
-    /// Whether the set contains the node.
+    /// Returns `true` if the set contains the node.
     #[must_use]
     pub fn contains(self, node: usize) -> bool {
         self.0 & bit(node) != 0
     }
 
-    /// The number of nodes in the set.
+    /// Returns the number of nodes in the set.
     pub fn len(self) -> usize {
         self.0.count_ones() as usize
     }
 
-    /// Whether the set contains no node.
+    /// Returns `true` if the set is empty.
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// The nodes that are in this set but not in the other.
+    /// Returns the nodes that are in this set but not in the other.
     #[must_use]
     #[doc(hidden)]
     pub const fn difference(self, other: Self) -> Self {
         Self(self.0 & !other.0)
     }
 
-    /// The nodes that are in both sets.
+    /// Returns the nodes that are in both sets.
     #[must_use]
     #[doc(hidden)]
     pub const fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
-    /// The nodes that are in at least one of the sets.
+    /// Returns the nodes that are in at least one of the sets.
     #[must_use]
     #[doc(hidden)]
     pub const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// The indexes of the nodes, in ascending order.
+    /// Iterates over the node indexes in ascending order.
     pub fn iter(self) -> impl Iterator<Item = usize> {
         let mut rest = self.0;
         // Jump from one set bit to the next instead of testing all 64, because this runs for every
@@ -150,7 +148,7 @@ impl fmt::Debug for NodeSet {
     }
 }
 
-/// The bit of a node in a [`NodeSet`], or no bit for an index that cannot exist.
+/// Returns a node's bit mask in a [`NodeSet`], or zero if the index is out of range.
 fn bit(node: usize) -> u64 {
     if node < Quorum::MAX_NODES {
         1 << node

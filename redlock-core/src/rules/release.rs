@@ -3,25 +3,26 @@ use std::time::Duration;
 use super::responses::Responses;
 use crate::types::{Moment, NodeResponse};
 
-/// The result of a release, according to the responses of the nodes.
+/// The outcome of releasing a lock, based on the nodes' responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ReleaseOutcome {
-    /// The lock was held until now, and a majority of the nodes has deleted its key.
+    /// The lock was still held, and a majority of nodes deleted its key.
     Released,
     /// The lock had already expired.
     Expired,
     /// The lock had already expired, and another client has acquired it on at least one node.
     TakenByAnother,
-    /// The nodes keep the lock until its [minimum hold time](crate::Lock::hold_at_least) is over.
+    /// The nodes will keep the lock until its [minimum hold time](crate::Lock::hold_at_least) has
+    /// elapsed.
     Kept,
-    /// Too few nodes answered. Requests that failed are repeated in the background; if a node stays
-    /// unreachable, its key expires after the TTL.
+    /// Too few nodes responded to determine the outcome. Failed requests are retried in the
+    /// background, and if a node stays unreachable, its key expires after the TTL.
     Unknown,
 }
 
 impl ReleaseOutcome {
-    /// The name of the variant in snake case, for logs and metrics.
+    /// Returns the variant name in snake case, for use in logs and metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Released => "released",
@@ -32,8 +33,8 @@ impl ReleaseOutcome {
         }
     }
 
-    /// Evaluates the responses to a release. `None` while further responses could change the
-    /// result.
+    /// Determines the outcome from the responses to a release. Returns `None` if further responses
+    /// could still change it.
     #[must_use]
     #[doc(hidden)]
     pub fn of(responses: &Responses) -> Option<Self> {
@@ -54,7 +55,7 @@ impl ReleaseOutcome {
     }
 }
 
-/// Repeats the release on one node until the node answers, or its key has expired.
+/// A schedule for retrying a release on one node until the node responds or its key expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReleaseRetry {
     deadline: Moment,
@@ -62,10 +63,11 @@ pub struct ReleaseRetry {
 }
 
 impl ReleaseRetry {
-    /// Retries from `now` until `deadline`, when the key has expired.
+    /// Creates a schedule that retries from `now` until `deadline`, by which time the key has
+    /// expired.
     ///
-    /// The first pause is 50 ms, or shorter for a short-lived key. Each following pause is twice as
-    /// long, up to a second.
+    /// The delay starts at 50 ms, or less for a short-lived key, and doubles with each retry up to
+    /// one second.
     #[must_use]
     pub fn between(now: Moment, deadline: Moment) -> Self {
         let sixteenth = deadline.since(now).checked_div(16).unwrap_or_default();
@@ -75,13 +77,13 @@ impl ReleaseRetry {
         }
     }
 
-    /// Keeps the pauses, but retries until another deadline.
+    /// Changes the deadline without resetting the backoff.
     pub(crate) const fn until(self, deadline: Moment) -> Self {
         Self { deadline, ..self }
     }
 
-    /// Processes the response to a request to release the key. Returns when to repeat the request;
-    /// `None` if the node has answered, or the key would expire first.
+    /// Processes the response to a release and returns when to retry. Returns `None` if the node
+    /// voted or the key would expire before the retry.
     pub fn answered(&mut self, response: NodeResponse, now: Moment) -> Option<Moment> {
         let next = now.after(self.pause);
         self.pause = self.pause.saturating_mul(2).min(LONGEST_PAUSE);

@@ -3,10 +3,10 @@ use std::time::Duration;
 use super::timing::{Timing, random_part};
 use crate::types::{ConfigError, Moment, Ttl};
 
-/// Whether a held lock is renewed automatically, and how often.
+/// Controls whether a held lock is renewed automatically, and how often.
 ///
-/// By default, it is renewed every third of its TTL, so that two renewals can fail before the lock
-/// is in danger.
+/// By default, the renewal interval is one third of the TTL, so two renewals can fail before the
+/// lock is at risk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Renewal(RenewalInterval);
 
@@ -19,27 +19,28 @@ enum RenewalInterval {
 }
 
 impl Renewal {
-    /// No automatic renewal: the lock expires after its TTL unless you extend it.
+    /// Disables automatic renewal. The lock expires after its TTL unless you extend it.
     #[must_use]
     pub const fn off() -> Self {
         Self(RenewalInterval::Never)
     }
 
-    /// Renews the lock at this interval, but not more than once in a millisecond.
+    /// Renews the lock at the given interval, but at most once per millisecond.
     ///
-    /// The interval plus the node timeout must be shorter than the validity of the lock. This is
-    /// checked when the lock is acquired. An interval close to that limit is shortened, so that
-    /// slow nodes can answer before the loss is reported.
+    /// The interval plus the node timeout must be shorter than the lock's validity, which is
+    /// checked when the lock is acquired. An interval close to this limit is shortened to give slow
+    /// nodes time to respond before the lock is reported lost.
     #[must_use]
     pub const fn every(interval: Duration) -> Self {
         Self(RenewalInterval::Every(interval))
     }
 
-    /// The schedule for locks with this TTL. `None` if they are not renewed.
+    /// Returns the renewal schedule for locks with the given TTL, or `None` if renewal is disabled.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] if the lock could expire before its first renewal, or the interval is zero.
+    /// Returns a [`ConfigError`] if the interval is zero or the lock could expire before its first
+    /// renewal.
     #[doc(hidden)]
     pub fn schedule(
         self,
@@ -57,13 +58,14 @@ impl Renewal {
                 .max(Duration::from_nanos(1)),
             RenewalInterval::Every(interval) if interval.is_zero() => {
                 return Err(ConfigError::new(
-                    "the renewal interval is zero: use a longer one, or turn renewal off",
+                    "the renewal interval cannot be zero: increase it or disable renewal",
                 ));
             }
             RenewalInterval::Every(interval) if interval >= latest => {
                 return Err(ConfigError::new(format!(
-                    "the renewal interval {interval:?} plus the node timeout {node_timeout:?} is \
-                     not below the validity {validity:?}: renew more often, or use a longer ttl"
+                    "the renewal interval ({interval:?}) plus the node timeout ({node_timeout:?}) \
+                     must be less than the lock's validity ({validity:?}): renew more often or \
+                     increase the TTL"
                 )));
             }
             RenewalInterval::Every(interval) => interval.max(SHORTEST_PAUSE),
@@ -72,7 +74,7 @@ impl Renewal {
     }
 }
 
-/// When to renew a lock.
+/// Decides when to renew a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RenewalSchedule {
     interval: Duration,
@@ -86,21 +88,22 @@ impl RenewalSchedule {
         }
     }
 
-    /// When to renew a lock that was acquired or extended by a request at `sent`.
+    /// Returns when to renew a lock whose last successful acquire or extend request was sent at
+    /// `sent`.
     ///
-    /// A jitter derived from `random` makes this up to a tenth of the interval earlier, so that
-    /// locks that were acquired together are not renewed together.
+    /// Jitter derived from `random` makes the renewal up to 10% of the interval earlier, so that
+    /// locks acquired together aren't all renewed together.
     #[must_use]
     pub fn next(self, sent: Moment, random: u32) -> Moment {
         let jitter = random_part(divide(self.interval, 10), random);
         sent.after(self.interval).before(jitter)
     }
 
-    /// When to try again after a renewal that failed at `now`.
+    /// Returns when to retry a renewal that failed at `now`.
     ///
-    /// The pause is a tenth of the interval, but between a millisecond and a second. A jitter
-    /// derived from `random` shortens it by up to half. Without a pause, the holders of many locks
-    /// would flood nodes that reject requests immediately.
+    /// The delay is 10% of the interval, clamped to between 1 ms and 1 s, and jitter derived from
+    /// `random` then shortens it by up to half. Without a delay, clients holding many locks would
+    /// flood nodes that reject requests immediately.
     #[must_use]
     pub fn retry_after_failure(self, now: Moment, random: u32) -> Moment {
         let pause = divide(self.interval, 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
@@ -112,7 +115,8 @@ impl RenewalSchedule {
 const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// Replaces `/`, which the lints of the rules reject. `by` is always a positive literal.
+/// Divides without the `/` operator, which this module's lints forbid. `by` is always a positive
+/// literal.
 fn divide(whole: Duration, by: u32) -> Duration {
     whole.checked_div(by).unwrap_or_default()
 }
@@ -152,8 +156,8 @@ mod tests {
         let error = schedule(Renewal::every(2868 * MS), 100 * MS).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "the renewal interval 2.868s plus the node timeout 100ms is not below the validity \
-             2.968s: renew more often, or use a longer ttl"
+            "the renewal interval (2.868s) plus the node timeout (100ms) must be less than the \
+             lock's validity (2.968s): renew more often or increase the TTL"
         );
         assert!(schedule(Renewal::every(Duration::ZERO), 100 * MS).is_err());
     }

@@ -3,19 +3,19 @@ use std::time::Duration;
 use super::quorum::{NodeSet, Quorum};
 use crate::types::{FailureKind, Moment, NodeResponse, Refusal, Vote};
 
-/// The responses of all nodes to one request.
+/// Every node's response to a single request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Responses {
     quorum: Quorum,
     pending: NodeSet,
-    /// The nodes that have answered with [`GRANTED`], as they usually do.
+    /// Nodes that responded with [`GRANTED`], which is the common case.
     granted: NodeSet,
-    /// All other responses, in the order of their nodes.
+    /// All other responses, sorted by node index.
     others: Vec<(usize, NodeResponse)>,
 }
 
 impl Responses {
-    /// The responses before any node has answered.
+    /// Creates a set of responses in which every node is pending.
     #[must_use]
     #[doc(hidden)]
     pub fn new(quorum: Quorum) -> Self {
@@ -27,7 +27,7 @@ impl Responses {
         }
     }
 
-    /// The responses if no request is sent to any node.
+    /// Creates the responses for a request that isn't sent to any node.
     #[must_use]
     #[doc(hidden)]
     pub fn not_asked(quorum: Quorum) -> Self {
@@ -43,13 +43,13 @@ impl Responses {
         }
     }
 
-    /// Records the response of a node. Only the first one counts, even if it arrives after the
-    /// timeout. A node that does not exist is ignored.
+    /// Records a node's response. Only its first response counts, even if that arrives after the
+    /// timeout. Out-of-range indexes are ignored.
     #[doc(hidden)]
     pub fn record(&mut self, node: usize, response: NodeResponse) {
         let was_pending = self.pending.remove(node);
         if !was_pending {
-            // A late response replaces a timeout, and nothing else.
+            // A late response can only replace a timeout.
             let timeout = (node, NodeResponse::TIMED_OUT);
             let Some(index) = self.others.iter().position(|entry| *entry == timeout) else {
                 return;
@@ -70,19 +70,20 @@ impl Responses {
         }
     }
 
-    /// Marks all nodes that have not answered as timed out.
+    /// Marks all pending nodes as timed out.
     pub(crate) fn time_out(&mut self) {
         for node in self.pending().iter() {
             self.record(node, NodeResponse::TIMED_OUT);
         }
     }
 
-    /// The quorum of the nodes.
+    /// Returns the quorum for these nodes.
     pub const fn quorum(&self) -> Quorum {
         self.quorum
     }
 
-    /// The response of the node with this index, if there is such a node.
+    /// Returns the response from the node at the given index, or `None` if the index is out of
+    /// range.
     pub fn get(&self, node: usize) -> Option<NodeResponse> {
         if self.granted.contains(node) {
             return Some(GRANTED);
@@ -94,45 +95,46 @@ impl Responses {
         Some(*response)
     }
 
-    /// The responses, in the order of the nodes.
+    /// Iterates over the responses in node order.
     pub fn iter(&self) -> impl Iterator<Item = NodeResponse> {
         (0..self.quorum.nodes()).filter_map(|node| self.get(node))
     }
 
-    /// The nodes that granted the request.
+    /// Returns the nodes that granted the request.
     pub fn granted(&self) -> NodeSet {
         self.nodes_with(|response| matches!(response, NodeResponse::Vote(Vote::Granted { .. })))
     }
 
-    /// The nodes that refused the request.
+    /// Returns the nodes that refused the request.
     pub fn refused(&self) -> NodeSet {
         self.nodes_with(|response| matches!(response, NodeResponse::Vote(Vote::Refused(_))))
     }
 
-    /// The nodes that refused the request because the key does not exist.
+    /// Returns the nodes that refused the request because the key does not exist.
     pub fn missing_key(&self) -> NodeSet {
         self.nodes_with(|response| *response == NodeResponse::Vote(Vote::not_held()))
     }
 
-    /// The nodes that may have stored the key.
+    /// Returns the nodes that may have stored the key.
     pub fn may_have_key(&self) -> NodeSet {
         self.nodes_with(|response| response.may_have_key())
     }
 
-    /// The nodes with a failed request.
+    /// Returns the nodes whose request failed.
     pub fn failed(&self) -> NodeSet {
         self.nodes_with(|response| matches!(response, NodeResponse::Failed(_)))
     }
 
-    /// The nodes that have not answered yet.
+    /// Returns the nodes that haven't responded yet.
     pub const fn pending(&self) -> NodeSet {
         self.pending
     }
 
-    /// The time until a majority of the nodes could be free, according to the expiry that they
-    /// reported.
+    /// Returns the time until the resource could be free on a majority of nodes, based on the
+    /// expiry times they reported.
     ///
-    /// A node that granted the request counts as free. `None` if too few nodes reported an expiry.
+    /// A node that granted the request counts as free. Returns `None` if too few nodes reported an
+    /// expiry.
     pub fn majority_free_in(&self) -> Option<Duration> {
         let mut times: Vec<Duration> = self.iter().filter_map(free_in).collect();
         times.sort_unstable();
@@ -155,7 +157,8 @@ impl Responses {
         older
     }
 
-    /// Whether a majority of the nodes voted, or reported a condition that ends by itself.
+    /// Returns `true` if a majority of nodes either voted or reported a condition that resolves on
+    /// its own.
     pub(crate) fn is_answered(&self) -> bool {
         let answered = self.nodes_with(|response| match response {
             NodeResponse::Vote(_) => true,
@@ -170,7 +173,7 @@ impl Responses {
         answered.len() >= self.quorum.majority()
     }
 
-    /// The nodes whose response satisfies `predicate`.
+    /// Returns the nodes whose response satisfies `predicate`.
     fn nodes_with(&self, predicate: impl Fn(&NodeResponse) -> bool) -> NodeSet {
         let mut nodes = NodeSet::EMPTY;
         if predicate(&GRANTED) {
@@ -190,7 +193,7 @@ impl Responses {
 
 const GRANTED: NodeResponse = NodeResponse::Vote(Vote::granted());
 
-/// The time until the resource is free on the node that sent this response, if it is known.
+/// Returns the time until the resource is free on the node that sent this response, if it is known.
 fn free_in(response: NodeResponse) -> Option<Duration> {
     match response {
         NodeResponse::Vote(Vote::Granted { .. } | Vote::Refused(Refusal::NotHeld)) => {
@@ -201,8 +204,8 @@ fn free_in(response: NodeResponse) -> Option<Duration> {
     }
 }
 
-/// One request to all nodes. Its outcome is certain as soon as a majority has granted the request,
-/// or a majority has become impossible.
+/// A single request sent to all nodes. The round is decided as soon as a majority grants the
+/// request or a majority becomes impossible.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Round {
     pub(super) responses: Responses,
@@ -210,10 +213,10 @@ pub(super) struct Round {
     outcome: RoundOutcome,
 }
 
-/// The outcome of one request to all nodes.
+/// The outcome of sending a request to all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RoundOutcome {
-    /// The outcome depends on nodes that have not answered yet.
+    /// The outcome depends on nodes that haven't responded yet.
     Undecided,
     /// A majority granted the request in time.
     Granted,
@@ -221,13 +224,12 @@ pub enum RoundOutcome {
     TooLate,
     /// A majority is impossible because nodes refused the request.
     Refused,
-    /// A majority is impossible because too many nodes failed. What the others answer makes no
-    /// difference.
+    /// So many nodes failed that a majority is impossible, however the others respond.
     Unavailable,
 }
 
 impl Round {
-    /// A round in which a majority must grant the request before `deadline`.
+    /// Creates a round in which a majority must grant the request before `deadline`.
     pub(super) fn new(quorum: Quorum, deadline: Moment) -> Self {
         Self {
             responses: Responses::new(quorum),
@@ -236,20 +238,20 @@ impl Round {
         }
     }
 
-    /// Records a response. `now` must be read after the response arrived. If the round is decided,
-    /// its outcome does not change.
+    /// Records a response. `now` must be read after the response arrives. If the round is already
+    /// decided, its outcome doesn't change.
     pub(super) fn record(&mut self, node: usize, response: NodeResponse, now: Moment) {
         self.responses.record(node, response);
         self.decide(now);
     }
 
-    /// Decides the round: nodes that have not answered yet have timed out.
+    /// Decides the round by treating all pending nodes as timed out.
     pub(super) fn close(&mut self, now: Moment) {
         self.responses.time_out();
         self.decide(now);
     }
 
-    /// The outcome. Once it is not [`Undecided`](RoundOutcome::Undecided), it never changes.
+    /// Returns the outcome, which is final unless it is [`Undecided`](RoundOutcome::Undecided).
     pub(super) const fn outcome(&self) -> RoundOutcome {
         self.outcome
     }

@@ -7,58 +7,59 @@ use super::{
 };
 use crate::types::{Fingerprint, Moment, NodeResponse, Notification, Refusal, Ticket, Vote};
 
-/// Decides when a waiter tries again after a failed attempt.
+/// Decides when a waiter retries after a failed attempt.
 ///
-/// A notification that is lost, late or duplicated changes only how soon that happens. The waiter
-/// tries at least every five seconds, unless its retry policy has longer pauses.
+/// Lost, delayed or duplicate notifications only affect how soon the retry happens. The waiter
+/// retries at least every five seconds, unless its retry policy specifies longer delays.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WaitPlan {
     context: WaitContext,
     quorum: Quorum,
     /// The nodes on which this waiter could get the lock, according to responses and notifications.
     available: NodeSet,
-    /// When the key or reservation of another client expires, or the next poll is due.
+    /// When another client's key or reservation expires, or the next poll is due.
     retry_at: Moment,
-    /// The end of the pause after a split vote.
+    /// When the backoff after a split vote elapses.
     earliest: Moment,
-    /// The regular check, or the attempt that a notification has called for.
+    /// The time of the next periodic check, or of an attempt triggered by a notification.
     latest: Moment,
 }
 
-/// What a [`WaitPlan`] depends on besides the responses of the nodes.
+/// The inputs to a [`WaitPlan`] other than the nodes' responses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct WaitContext {
     /// When the failed attempt was decided.
     pub now: Moment,
     /// When the failed attempt began.
     pub attempted_at: Moment,
-    /// When the waiter last subscribed, or received a notification that named a ticket.
+    /// When the waiter last subscribed or received a notification containing a ticket.
     pub heard_at: Moment,
-    /// When the retry policy makes the next attempt.
+    /// When the next attempt is due according to the retry policy.
     pub poll_at: Moment,
-    /// Whether the waiter is subscribed on enough nodes to be notified of every release: on a
-    /// [blocking minority](Quorum::blocking_minority).
+    /// Whether the waiter is subscribed on at least a
+    /// [blocking minority](Quorum::blocking_minority) of nodes, which is enough to be notified of
+    /// every release.
     pub subscribed: bool,
     /// The waiter's ticket, if it is in the queue.
     pub ticket: Option<Ticket>,
     /// The number of consecutive attempts with a split vote, including the last one.
     pub split_votes: u32,
-    /// How long the nodes take to answer a request.
+    /// The round-trip time of a request to the nodes.
     pub round_trip: Duration,
     /// A random number for jitter.
     pub random: u32,
 }
 
-/// Why an attempt did not get the lock, according to the responses of the nodes.
+/// The reason an attempt failed to acquire the lock, based on the nodes' responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum BlockedBy {
     /// A majority of the nodes reported this fingerprint as the holder.
     Holder(Fingerprint),
     /// Other clients have votes, but some nodes did not report which client holds their key.
     UnknownHolder,
-    /// No client has a majority: several clients tried at the same time and split the votes.
+    /// No client has a majority, because concurrent attempts split the vote.
     SplitVote,
-    /// Too few nodes answered.
+    /// Too few nodes responded to form a quorum.
     Outage,
 }
 
@@ -98,8 +99,9 @@ impl WaitPlan {
                 let backoff = split_backoff(round_trip, split_votes, random);
                 let end = now.after(backoff).min(poll_at);
                 let end = expiry.map_or(end, |expiry| expiry.min(end));
-                // If split votes repeat, notifications must not shorten the pause. The clean-up of
-                // each attempt sends some, so waiters would wake each other without end.
+                // After repeated split votes, notifications must not shorten the backoff. Each
+                // attempt's cleanup sends notifications, so waiters would wake each other
+                // indefinitely.
                 let earliest = if split_votes > 1 { end } else { now };
                 (earliest, end)
             }
@@ -117,11 +119,12 @@ impl WaitPlan {
         }
     }
 
-    /// Processes the notification of a node.
+    /// Processes a notification from a node.
     ///
-    /// If it is the turn of an earlier ticket, the waiter sleeps for as long as such notifications
-    /// keep coming. Otherwise it tries as soon as a majority of the nodes has called it. One node
-    /// is enough after a round trip, because the notifications of the others may be lost.
+    /// If the notification is for an earlier ticket, the waiter sleeps for as long as such
+    /// notifications keep arriving. Otherwise, it retries as soon as the lock appears available on
+    /// a majority of nodes. After one round trip, a single node is enough, because the other nodes'
+    /// notifications may have been lost.
     pub fn notified(&mut self, node: usize, notification: Notification, now: Moment) {
         let WaitContext {
             ticket,
@@ -138,7 +141,7 @@ impl WaitPlan {
         self.available.insert(node);
         let is_majority = self.available.len() >= self.quorum.majority();
         if is_majority && ticket.is_some() && notification.next == ticket {
-            // No vote is split now, so the pause after one is obsolete.
+            // The vote is no longer split, so any split-vote backoff can be skipped.
             self.earliest = self.earliest.min(now);
         }
         let called_at = if is_majority {
@@ -146,7 +149,8 @@ impl WaitPlan {
         } else {
             now.after(round_trip)
         };
-        // Without a reservation, all waiters are called at once, and would split the votes.
+        // Without a reservation, all waiters wake simultaneously. Add jitter so that they don't
+        // split the vote.
         let is_reserved = notification.next.is_some();
         let jitter = if is_reserved {
             Duration::ZERO
@@ -156,18 +160,19 @@ impl WaitPlan {
         self.latest = self.latest.min(called_at.after(jitter));
     }
 
-    /// The waiter has subscribed again and may have missed a notification, so the next attempt is
-    /// due now.
+    /// Records that the waiter has resubscribed. It may have missed a notification, so the next
+    /// attempt is due immediately.
     pub fn resubscribed(&mut self, now: Moment) {
         self.latest = self.latest.min(now);
     }
 
-    /// Whether the retry policy decides the next attempt, because no notification is expected.
+    /// Returns `true` if no notification is expected, so the retry policy schedules the next
+    /// attempt.
     pub fn is_polling(&self) -> bool {
         self.retry_at == self.context.poll_at
     }
 
-    /// When to make the next attempt.
+    /// Returns when the next attempt is due.
     pub fn due(&self) -> Moment {
         self.retry_at.min(self.latest).max(self.earliest)
     }
@@ -188,17 +193,18 @@ impl BlockedBy {
         }
     }
 
-    /// Whether the missing responses could turn a split vote into a [`Holder`](Self::Holder).
+    /// Returns `true` if the outstanding responses could turn a split vote into a
+    /// [`Holder`](Self::Holder).
     ///
-    /// This happens with an even number of nodes: half of them can refuse an attempt, but half is
-    /// not a majority.
+    /// This happens with an even number of nodes, where half of them are enough to refuse an
+    /// attempt but don't form a majority.
     #[must_use]
     pub fn could_still_change(responses: &Responses) -> bool {
         Self::could_win(responses, responses.pending())
     }
 
-    /// Whether a client may hold the lock after a split vote, with keys on nodes that have not
-    /// answered or have failed.
+    /// Returns `true` if, despite an apparent split vote, a client could hold the lock via keys on
+    /// nodes that failed or haven't responded.
     pub(crate) fn could_be_held(responses: &Responses) -> bool {
         Self::could_win(responses, responses.pending().union(responses.failed()))
     }
@@ -218,7 +224,7 @@ impl BlockedBy {
         }
     }
 
-    /// The client that has a majority, if it is known.
+    /// Returns the client that has a majority, if it is known.
     pub(crate) const fn holder(self) -> Option<Fingerprint> {
         if let Self::Holder(holder) = self {
             Some(holder)
@@ -228,8 +234,8 @@ impl BlockedBy {
     }
 }
 
-/// The random pause after a split vote. Its maximum doubles with each consecutive split vote, so
-/// that one of the clients soon comes first.
+/// Returns a random backoff to use after a split vote. Its upper bound doubles with each
+/// consecutive split vote, so that one client soon gets ahead of the others.
 #[must_use]
 pub fn split_backoff(round_trip: Duration, split_votes_in_a_row: u32, random: u32) -> Duration {
     let doublings = split_votes_in_a_row.saturating_sub(1).min(16);
@@ -237,7 +243,8 @@ pub fn split_backoff(round_trip: Duration, split_votes_in_a_row: u32, random: u3
     random_part(longest.clamp(SHORTEST_BACKOFF, LONGEST_BACKOFF), random)
 }
 
-/// The holder on each node that has another client's key. `None` if the node does not name it.
+/// Yields the holder on each node that has another client's key, or `None` where the node doesn't
+/// identify it.
 fn holders(responses: &Responses) -> impl Iterator<Item = Option<Fingerprint>> {
     responses.iter().filter_map(|response| match response {
         NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { holder, .. })) => Some(holder),
@@ -245,7 +252,7 @@ fn holders(responses: &Responses) -> impl Iterator<Item = Option<Fingerprint>> {
     })
 }
 
-/// The number of nodes that name this holder.
+/// Returns the number of nodes that report this holder.
 fn votes(responses: &Responses, holder: Fingerprint) -> usize {
     holders(responses)
         .filter(|other| *other == Some(holder))
@@ -255,12 +262,13 @@ fn votes(responses: &Responses, holder: Fingerprint) -> usize {
 /// The resolution of timers, and of the expiry times that nodes report.
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-/// While the queue moves, a notification follows each throttle interval. After this time without
-/// one, the lock is held for long, or was reserved for a dead waiter. An attempt shows which.
+/// While the queue is moving, a notification arrives after every throttle interval. Going this long
+/// without one means that the lock either has a long-running holder or was reserved for a dead
+/// waiter, and it takes an attempt to find out which.
 const LONGEST_SILENCE: Duration = Notification::THROTTLE_INTERVAL.saturating_mul(2);
 
-/// How often a subscribed waiter tries without a notification, which can be lost without any error.
-/// This also renews the queue, and restores a lost ticket.
+/// How often a subscribed waiter retries without a notification, since notifications can be lost
+/// silently. These attempts also refresh the queue's expiry and restore a lost ticket.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 const SHORTEST_BACKOFF: Duration = Duration::from_micros(500);

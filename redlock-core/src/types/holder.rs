@@ -6,10 +6,10 @@ use std::{
 
 use super::token::{Fingerprint, Token};
 
-/// The holder of a lock, as it is shown to people: `web-3/4711 for 3 days`.
+/// A human-readable description of a lock's holder, such as `web-3/4711 for 3 days`.
 ///
-/// It is read from the token, but contains no secret. The holder has written it, so do not base
-/// decisions on it.
+/// The description is parsed from the token but contains no secrets. It is self-reported by the
+/// holder, so don't base decisions on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holder {
     fingerprint: Fingerprint,
@@ -19,7 +19,7 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// The holder with this token, when the clock of this machine shows `now`.
+    /// Describes the holder of `token`. `now` is the current time on the local clock.
     #[must_use]
     pub fn of(token: &Token, now: SystemTime) -> Self {
         let mut holder = Self {
@@ -32,29 +32,33 @@ impl Holder {
         holder
     }
 
-    /// Records that it still has the lock at this time.
+    /// Records that the holder still has the lock at `now`.
     pub(crate) fn seen_at(&mut self, now: SystemTime) {
         self.held_for = self.since.and_then(|since| now.duration_since(since).ok());
     }
 
-    /// The [owner label](Token::owner), or else the host name and the process ID. `None` for an
-    /// [anonymous](crate::RedlockBuilder::anonymous) client, or one of another library.
+    /// Returns the [owner label](Token::owner), falling back to the hostname and process ID.
+    ///
+    /// Returns `None` if the token has neither, because the client is
+    /// [anonymous](crate::RedlockBuilder::anonymous) or uses another library.
     pub fn name(&self) -> Option<&str> {
         self.name.as_deref()
     }
 
-    /// When the winning attempt began, by the holder's clock.
+    /// Returns when the successful attempt started, according to the holder's clock.
     pub const fn since(&self) -> Option<SystemTime> {
         self.since
     }
 
-    /// The time from [`since`](Self::since) until the lock was read. It is off by the difference
-    /// between the clocks of the two machines, and `None` if it would be negative.
+    /// Returns the time between [`since`](Self::since) and when the lock was read.
+    ///
+    /// The result includes any clock skew between the two machines, and is `None` if it would be
+    /// negative.
     pub const fn held_for(&self) -> Option<Duration> {
         self.held_for
     }
 
-    /// Identifies this hold of the lock, as in the log.
+    /// Returns the fingerprint that identifies this acquisition in logs.
     pub const fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
@@ -70,9 +74,9 @@ impl fmt::Display for Holder {
     }
 }
 
-/// Shows a measured duration to people: `250ms`, `7.3s`, `22 minutes`, `3 days`.
+/// Displays a measured duration in human-readable form: `250ms`, `7.3s`, `22 minutes`, `3 days`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// Public only for the `redlock` command.
+// Public only for the CLI.
 #[doc(hidden)]
 pub struct Rounded(pub Duration);
 

@@ -6,43 +6,45 @@ use super::{ticket::Ticket, token::Token};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum KeyState {
-    /// The node has no key.
+    /// The key does not exist on this node.
     Free,
-    /// The node has a key. Create this with [`held`](Self::held).
+    /// The key exists. Use [`held`](Self::held) to construct this variant.
     #[non_exhaustive]
     Held {
         /// The holder's token.
         token: Token,
-        /// The time until the key expires. `None` if it never expires, or if the node does not know
-        /// it. A store that counts in seconds rounds it down.
+        /// The time until the key expires, or `None` if it never expires or the node can't tell.
+        /// Backends with one-second resolution round down.
         remaining: Option<Duration>,
     },
-    /// The node keeps the released lock for the waiter with this ticket.
+    /// The lock has been released and is reserved for the waiter with this ticket.
     Reserved(Ticket),
 }
 
 impl KeyState {
-    /// The state of a key with this token, which expires after `remaining` if that is known.
+    /// Creates the state for a key that holds `token`. `remaining` is the time until it expires, if
+    /// known.
     #[must_use]
     pub const fn held(token: Token, remaining: Option<Duration>) -> Self {
         Self::Held { token, remaining }
     }
 }
 
-/// A message from a node: a resource was released there, or may be free.
+/// A message telling waiters that a resource has been released on a node, or may be free.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Notification {
-    /// The ticket for which the node has reserved the resource. `None` calls all waiters.
+    /// The ticket the node has reserved the resource for, or `None` to wake all waiters.
     pub next: Option<Ticket>,
 }
 
 impl Notification {
-    /// How long a node may notify only the next waiter, after it has named a ticket to all
-    /// subscribers of a resource.
+    /// The period after a node broadcasts a ticket to all of a resource's subscribers during which
+    /// it may notify just the next waiter.
     pub const THROTTLE_INTERVAL: Duration = Duration::from_millis(100);
 
-    /// Creates a notification for the waiter with this ticket, or for all.
+    /// Creates a notification for the waiter with the given ticket, or for all waiters if `next` is
+    /// `None`.
     #[must_use]
     pub const fn new(next: Option<Ticket>) -> Self {
         Self { next }

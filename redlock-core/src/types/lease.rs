@@ -7,15 +7,16 @@ use super::{
     token::Token,
 };
 
-/// A lock as plain data: everything that another process needs to take it over or to release it.
+/// A plain-data representation of a lock, containing everything another process needs to adopt or
+/// release it.
 ///
-/// Take a lease out of a guard, send it to another process, and call `Redlock::adopt` there. With
-/// the feature `serde`, a lease can be serialized. It does not contain the time at which the lock
-/// expires, because clocks of different machines cannot be compared. `adopt` finds out from the
-/// nodes whether the lock is still held.
+/// To hand off a lock, take the lease from its guard, send it to the other process, and call
+/// `Redlock::adopt` there. Leases are serializable with the `serde` feature. The serialized form
+/// omits the expiry time, because clocks on different machines aren't comparable. Instead, `adopt`
+/// asks the nodes whether the lock is still held.
 ///
-/// **A lease is a snapshot, and does not show whether the lock is still held.** For that, use the
-/// guard or its [`LossSignal`](crate::LossSignal). A lease that was taken after a loss cannot be
+/// **A lease is a snapshot and can't tell you whether the lock is still held.** Use the guard or
+/// its [`LossSignal`](crate::LossSignal) for that. A lease taken after the lock was lost can't be
 /// adopted or extended.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -34,8 +35,7 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// A lease that was not taken from a guard: for example, for a lock that another client library
-    /// acquired.
+    /// Creates a lease without a guard, for example for a lock acquired by another client library.
     #[must_use]
     pub fn new(resources: impl Into<ResourceSet>, token: Token, ttl: Ttl) -> Self {
         Self {
@@ -49,7 +49,7 @@ impl Lease {
         }
     }
 
-    /// Sets the remaining validity, and the moment at which it ends.
+    /// Sets the remaining validity and the expiry time.
     #[must_use]
     pub(crate) const fn with_validity(mut self, validity: Duration, until: Moment) -> Self {
         self.validity = validity;
@@ -65,55 +65,57 @@ impl Lease {
         self
     }
 
-    /// Sets the fencing token of the lease.
+    /// Sets the lease's fencing token.
     #[must_use]
     pub const fn fenced(mut self, fence: Fence) -> Self {
         self.fence = Some(fence);
         self
     }
 
-    /// The fencing token, if the lock was acquired [with one](crate::Lock::fenced).
+    /// Returns the fencing token, if the lock was acquired [with one](crate::Lock::fenced).
     pub const fn fence(&self) -> Option<Fence> {
         self.fence
     }
 
-    /// The locked resource. If there are [several](Self::resources), the first one by name.
+    /// Returns the locked resource, or the first in name order if there are
+    /// [multiple resources](Self::resources).
     pub const fn resource(&self) -> &Resource {
         self.resources.first()
     }
 
-    /// All locked resources.
+    /// Returns all of the locked resources.
     pub const fn resources(&self) -> &ResourceSet {
         &self.resources
     }
 
-    /// The proof of ownership. Every client that knows it can release the lock.
+    /// Returns the token that proves ownership. Any client that knows it can release the lock.
     pub const fn token(&self) -> &Token {
         &self.token
     }
 
-    /// The TTL of the lock when it was last acquired or extended.
+    /// Returns the TTL the lock was last acquired or extended with.
     pub const fn ttl(&self) -> Ttl {
         self.ttl
     }
 
-    /// How long the lock was valid when the lease was taken from its guard. It does not count down.
-    /// Zero if the lease did not come from a guard.
+    /// Returns how much validity the lock had left when the lease was taken from its guard.
+    ///
+    /// This value does not count down. It is zero if the lease didn't come from a guard.
     pub const fn validity(&self) -> Duration {
         self.validity
     }
 
-    /// When the lock expires unless it is extended, by the clock of this process. `None` if the
-    /// lease came from another process.
+    /// Returns when the lock will expire unless extended, according to this process's clock.
+    /// Returns `None` if the lease came from another process.
     pub const fn until(&self) -> Option<Moment> {
         self.until
     }
 
-    /// Why the lock was lost, if it was lost before the lease was taken from its guard.
+    /// Returns why the lock was lost, if that happened before the lease was taken from its guard.
     ///
-    /// The keys of a lost lock are deleted, at the latest after the
-    /// [grace](crate::RedlockBuilder::grace). So no process may continue with it, even if the nodes
-    /// still have the keys.
+    /// A lost lock's keys are deleted by the end of the
+    /// [grace period](crate::RedlockBuilder::grace), so no process may keep using the lock, even if
+    /// the keys are still on the nodes.
     #[doc(hidden)]
     pub const fn earlier_loss(&self) -> Option<LossReason> {
         self.lost
@@ -126,30 +128,30 @@ impl AsRef<Self> for Lease {
     }
 }
 
-/// Why a lock is no longer held although the holder did not release it.
+/// The reason a lock was lost before its holder released it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum LossReason {
-    /// The lock expired before it was extended: for example, the process was paused, or too few
-    /// nodes answered.
+    /// The lock expired before it was extended, for example because the process was paused or
+    /// couldn't reach a quorum.
     #[display("it expired before it was extended")]
     Expired,
-    /// So many nodes have lost the key that the others cannot form a majority: for example, servers
-    /// restarted without persistence, or the lock was force-released.
+    /// So many nodes have lost the key that the rest can't form a majority. This can happen when
+    /// servers restart without persistence or the lock is force-released.
     #[display("too few nodes still have its key")]
     QuorumLost,
     /// The lock reached its [maximum hold time](crate::Lock::max_hold).
     #[display("it reached its maximum hold time")]
     HeldTooLong,
-    /// The leader has not reported [progress](crate::Election::progress_timeout) in time.
+    /// The leader did not report [progress](crate::Election::progress_timeout) in time.
     #[display("its holder reported no progress")]
     NoProgress,
 }
 
 impl LossReason {
-    /// The name of the variant in snake case, for logs and metrics.
+    /// Returns the variant name in snake case, for use in logs and metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Expired => "expired",

@@ -5,14 +5,15 @@ use super::{
     token::{Fingerprint, RESERVATION_PREFIX},
 };
 
-/// The position of a waiting process in the queue of a lock. The smallest ticket is served first.
+/// A waiting process's position in a lock's queue. The lowest ticket is served first.
 ///
-/// A process takes the highest number that the nodes have reported, plus one, as in Lamport's
-/// bakery algorithm. It sends the same ticket to all nodes, so they agree on the order without a
-/// clock. A ticket decides only the order, never which client holds the lock.
+/// As in Lamport's bakery algorithm, a process picks a number one greater than the highest the
+/// nodes have reported. It sends the same ticket to every node, so the nodes agree on the order
+/// without relying on clocks. Tickets only affect ordering and never determine which client holds
+/// the lock.
 ///
-/// `Display` and `FromStr` use the text `<number>:<id>:<reservation in milliseconds>`. Its fields
-/// are padded with zeros, so the texts have the same order as the tickets.
+/// `Display` and `FromStr` use the format `<number>:<id>:<reservation in milliseconds>`. The fields
+/// are zero-padded, so the strings sort in the same order as the tickets.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug, derive_more::Display,
 )]
@@ -25,13 +26,13 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    /// The largest number. It has 15 digits, so it is exact as a floating-point number.
+    /// The largest ticket number. With 15 digits, it is exactly representable as a double.
     const MAX_NUMBER: u64 = 999_999_999_999_999;
 
-    /// Creates the ticket that follows the number `last`, which is 0 for an empty queue.
+    /// Creates the next ticket after number `last`. Pass 0 if the queue is empty.
     ///
-    /// The random `id` orders tickets with the same number. `reservation` is limited to at least a
-    /// millisecond, and at most a minute.
+    /// The random `id` breaks ties between tickets with the same number. `reservation` is clamped
+    /// to between one millisecond and one minute.
     #[must_use]
     pub fn after(last: u64, id: u32, reservation: Duration) -> Self {
         let millis = u32::try_from(reservation.as_millis()).unwrap_or(u32::MAX);
@@ -42,54 +43,55 @@ impl Ticket {
         }
     }
 
-    /// The ticket that comes before those of all waiters.
+    /// Creates a ticket that goes ahead of all waiters.
     pub(crate) fn first(reservation: Duration) -> Self {
         Self::after(0, 0, reservation)
     }
 
-    /// The number, which is at least 1.
+    /// Returns the ticket number, which is always at least 1.
     #[must_use]
     pub const fn number(self) -> u64 {
         self.number
     }
 
-    /// The random part, with which the waiter has [subscribed](crate::LockNode::subscribe).
+    /// Returns the random ID that the waiter [subscribed](crate::LockNode::subscribe) with.
     #[must_use]
     pub const fn id(self) -> u32 {
         self.id
     }
 
-    /// How long a node keeps a released lock for this ticket.
+    /// Returns how long a node reserves a released lock for this ticket.
     #[must_use]
     pub fn reservation(self) -> Duration {
         Duration::from_millis(self.reservation_millis.into())
     }
 
-    /// Stands for the holder in a [refusal](crate::Vote::held_by), while the lock is reserved for
-    /// this ticket.
+    /// Returns the fingerprint to report as the holder in a [refusal](crate::Vote::held_by) while
+    /// the lock is reserved for this ticket.
     #[must_use]
     pub fn fingerprint(self) -> Fingerprint {
-        // The last bit shows that a notification will follow.
+        // The lowest bit tells waiters to expect a notification.
         Fingerprint::new(Fingerprint::of(self.to_value().as_bytes()).bits() | 1)
     }
 
-    /// The value of a reserved key, for stores that keep it in place of the token. It is never a
-    /// valid [`Token`](crate::Token).
+    /// Returns the value to store in a reserved key, for backends that store reservations in place
+    /// of the token. It is never a valid [`Token`](crate::Token).
     #[must_use]
     pub fn to_value(self) -> String {
         format!("{RESERVATION_PREFIX}{self}")
     }
 
-    /// Reads the [value](Self::to_value) of a key. `None` if it is not a reservation. A reservation
-    /// in an unknown format gives a ticket that no waiter has.
+    /// Parses a key's [value](Self::to_value), returning `None` if it isn't a reservation.
+    ///
+    /// A reservation in an unrecognized format yields a ticket that doesn't belong to any waiter.
     #[must_use]
     pub fn from_value(value: &[u8]) -> Option<Self> {
         let text = value.strip_prefix(RESERVATION_PREFIX.as_bytes())?;
         Some(Self::of_reservation(&String::from_utf8_lossy(text)))
     }
 
-    /// Reads the ticket for which a lock is reserved. Another version may use an unknown format,
-    /// which gives a ticket that no waiter has.
+    /// Parses the ticket a lock is reserved for. An unrecognized format, which another version
+    /// might write, yields a ticket that doesn't belong to any waiter.
     #[doc(hidden)]
     #[must_use]
     pub fn of_reservation(text: &str) -> Self {
@@ -97,7 +99,7 @@ impl Ticket {
         text.parse().unwrap_or(unknown)
     }
 
-    /// Reads the three fields, whether or not they are padded and within their limits.
+    /// Parses the three fields without requiring them to be padded or in range.
     fn from_fields(text: &str) -> Option<Self> {
         let (number, rest) = text.split_once(':')?;
         let (id, millis) = rest.split_once(':')?;
@@ -115,7 +117,7 @@ impl FromStr for Ticket {
         match Self::from_fields(text) {
             // Accept only the exact text that `Display` writes.
             Some(ticket) if ticket.to_string() == text => Ok(ticket),
-            _ => Err(ConfigError::new("the text is not a ticket")),
+            _ => Err(ConfigError::new("invalid ticket format")),
         }
     }
 }

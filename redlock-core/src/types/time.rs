@@ -2,11 +2,11 @@ use std::time::Duration;
 
 use super::config_error::ConfigError;
 
-/// A reading of the clock that all locks of a [`Runtime`](crate::Runtime) use: a number of
+/// A point in time on the clock shared by all of a [`Runtime`](crate::Runtime)'s locks, measured in
 /// nanoseconds since an arbitrary origin.
 ///
-/// Only moments of the same clock can be compared. Arithmetic saturates: a moment never wraps
-/// around.
+/// Moments are only comparable if they come from the same clock. Arithmetic saturates instead of
+/// wrapping.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Moment(u64);
 
@@ -14,13 +14,13 @@ impl Moment {
     /// The origin of the clock.
     pub const ORIGIN: Self = Self(0);
 
-    /// The moment at this offset from the clock's origin. Saturates at about 584 years.
+    /// Creates a moment at the given offset from the clock's origin, saturating at about 584 years.
     #[must_use]
     pub fn at(since_origin: Duration) -> Self {
         Self(nanos(since_origin))
     }
 
-    /// The time between the origin of the clock and this moment.
+    /// Returns the time elapsed from the clock's origin to this moment.
     pub const fn since_origin(self) -> Duration {
         Duration::from_nanos(self.0)
     }
@@ -37,7 +37,7 @@ impl Moment {
         Self(self.0.saturating_sub(nanos(by)))
     }
 
-    /// The time from `earlier` to this moment, or zero if `earlier` is the later one.
+    /// Returns the time elapsed from `earlier` to this moment, saturating at zero.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -48,7 +48,7 @@ impl Moment {
     }
 }
 
-/// How long a node keeps a key: from a millisecond to a hundred years.
+/// A time to live: how long a node keeps a key. Valid TTLs range from 1 ms to 100 years.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
 #[debug("Ttl({:?})", self.get())]
 pub struct Ttl(pub(crate) Nanos);
@@ -58,34 +58,34 @@ pub struct Ttl(pub(crate) Nanos);
 pub(crate) type Nanos = u64;
 
 impl Ttl {
-    /// The shortest TTL, a millisecond.
+    /// The minimum TTL, 1 ms.
     pub const MIN: Self = Self(1_000_000);
 
-    /// The longest TTL, a hundred years. Every store can add this to its clock without an overflow.
+    /// The maximum TTL, 100 years. Every backend can add this to its clock without overflowing.
     pub const MAX: Self = Self(100 * 365 * 24 * 60 * 60 * BILLION);
 
     /// Implements [`new`](Self::new).
     pub(crate) fn try_new(ttl: Duration) -> Result<Self, ConfigError> {
         if ttl < Self::MIN.get() {
             Err(ConfigError::new(format!(
-                "the ttl {ttl:?} is below a millisecond, the shortest that nodes support"
+                "the TTL must be at least 1ms, got {ttl:?}"
             )))
         } else if ttl > Self::MAX.get() {
             let maximum = Self::MAX.get();
             Err(ConfigError::new(format!(
-                "the ttl {ttl:?} is above the maximum of {maximum:?}"
+                "the TTL must be at most {maximum:?}, got {ttl:?}"
             )))
         } else {
             Ok(Self(nanos(ttl)))
         }
     }
 
-    /// The TTL as a duration.
+    /// Returns the TTL as a duration.
     pub const fn get(self) -> Duration {
         Duration::from_nanos(self.0)
     }
 
-    /// The TTL in milliseconds, rounded up, so that no node deletes the key too early.
+    /// Returns the TTL in milliseconds, rounded up so that no node expires the key early.
     pub fn as_millis(self) -> u64 {
         self.0.div_ceil(1_000_000)
     }
@@ -99,7 +99,7 @@ impl From<Ttl> for Duration {
 
 pub(crate) const BILLION: u64 = 1_000_000_000;
 
-/// The duration in nanoseconds, saturating at `u64::MAX` (about 584 years).
+/// Returns the duration in nanoseconds, saturating at `u64::MAX` (about 584 years).
 pub(crate) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
@@ -134,7 +134,7 @@ mod tests {
         for given in [Duration::ZERO, MS - NANOSECOND] {
             assert!(Ttl::try_new(given).is_err(), "{given:?}");
         }
-        let message = "the ttl 999µs is below a millisecond, the shortest that nodes support";
+        let message = "the TTL must be at least 1ms, got 999µs";
         assert_eq!(
             Ttl::try_new(Duration::from_micros(999))
                 .unwrap_err()

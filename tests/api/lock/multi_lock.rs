@@ -362,10 +362,10 @@ async fn invalid_resources_are_rejected_before_any_request() {
     };
     let none: [&str; 0] = [];
     let message = error(redlock.lock_all(none)).await;
-    assert_eq!(message, "no resource was given, a lock needs at least one");
+    assert_eq!(message, "a lock requires at least one resource");
     assert_eq!(
         error(redlock.lock_all(["a", ""])).await,
-        "the resource has an empty name"
+        "the resource name must not be empty"
     );
     let fenced = redlock
         .lock_all(["a", "b"])

@@ -48,7 +48,7 @@ async fn the_owner_is_visible_and_the_token_is_still_random() {
 async fn an_invalid_owner_is_rejected_before_any_request() {
     let nodes = Nodes::new(1);
     let error = nodes.builder().owner("a b").build().unwrap_err();
-    let message = "the owner label \"a b\" is invalid, it needs 1 to 128 visible ASCII characters";
+    let message = "the owner label \"a b\" is invalid: use 1 to 128 visible ASCII characters";
     assert_eq!(error.to_string(), message);
     let error = nodes
         .redlock()
@@ -166,7 +166,8 @@ async fn a_key_prefix_is_visible_only_on_nodes() {
     assert_eq!(nodes.count_keys(), 3);
 
     let error = nodes.builder().key_prefix("app{").build().unwrap_err();
-    let message = "the key prefix \"app{\" has an opening brace, but no hash tag like {app}";
+    let message = "the key prefix \"app{\" contains an opening brace without a complete hash \
+                   tag such as {app}";
     assert_eq!(error.to_string(), message);
     let reserved = nodes.builder().key_prefix("a#redlocks:").build();
     assert!(reserved.unwrap_err().to_string().contains("reserved"));

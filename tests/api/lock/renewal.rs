@@ -284,7 +284,7 @@ async fn a_lock_is_kept_for_its_minimum_hold_time() {
     assert_eq!(release.outcome(), ReleaseOutcome::Kept);
     assert_eq!(
         release.to_string(),
-        r#""r" is kept until its minimum hold time has passed"#
+        r#""r" remains held until its minimum hold time elapses"#
     );
     assert_eq!(start.elapsed(), Duration::ZERO, "the release must not wait");
     sleep(799 * MS).await;
@@ -425,12 +425,12 @@ fn contradictory_settings_are_rejected_with_both_values() {
     let refused = |result: Result<Redlock, Error>| result.unwrap_err().to_string();
     assert_eq!(
         refused(builder().renewal(Renewal::every(940 * MS)).build()),
-        "the renewal interval 940ms plus the node timeout 50ms is not below the validity 988ms: \
-         renew more often, or use a longer ttl"
+        "the renewal interval (940ms) plus the node timeout (50ms) must be less than the lock's \
+         validity (988ms): renew more often or increase the TTL"
     );
     assert_eq!(
         refused(builder().renewal(Renewal::every(Duration::ZERO)).build()),
-        "the renewal interval is zero: use a longer one, or turn renewal off"
+        "the renewal interval cannot be zero: increase it or disable renewal"
     );
     assert_eq!(
         refused(builder().max_hold(999 * MS).build()),

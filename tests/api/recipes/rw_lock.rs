@@ -171,7 +171,7 @@ async fn writing_needs_nodes_that_lock_several_resources() {
         "{error}"
     );
     let error = process(&nodes, "a").rw_lock("").read().await.unwrap_err();
-    assert_eq!(error.to_string(), "the resource has an empty name");
+    assert_eq!(error.to_string(), "the resource name must not be empty");
 }
 
 #[tokio::test(start_paused = true)]

@@ -285,14 +285,13 @@ async fn invalid_numbers_and_names_are_rejected_before_any_request() {
         }
     };
     for permits in [0, 65] {
-        let message =
-            format!("{permits} permits are not possible, the number must be between 1 and 64");
+        let message = format!("the number of permits must be between 1 and 64, got {permits}");
         check("s", permits, permits, &message).await;
     }
-    check("", 3, 1, "the resource has an empty name").await;
+    check("", 3, 1, "the resource name must not be empty").await;
     assert_eq!(nodes.memory(0).calls().total(), 0);
     let error = redlock.semaphore("s", 3).acquire_many(4).await.unwrap_err();
-    let expected = "4 permits are not possible, the number must be between 1 and 3";
+    let expected = "the number of permits must be between 1 and 3, got 4";
     assert_eq!(error.to_string(), expected);
 }
 
