@@ -204,7 +204,7 @@ async fn errors_of_a_paused_process_show_no_token() {
     sleep(600 * SECOND).await;
     setup.transcript.result(&frozen.await);
 
-    let expected = ["the majority answered too late", "use a longer window"];
+    let expected = ["the quorum responded too late", "use a longer window"];
     setup.transcript.check(&expected);
 }
 

@@ -6,7 +6,7 @@ use crate::{
     types::{Holder, Resource, Token},
 };
 
-/// A lock that a node stores, or stored until it was reset.
+/// A lock as stored on a single node, found by listing or resetting locks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedLock {
     pub(crate) label: Arc<str>,
@@ -15,63 +15,66 @@ pub struct ListedLock {
 }
 
 impl ListedLock {
-    /// The label of the node.
+    /// Returns the node's label.
     pub fn label(&self) -> &str {
         &self.label
     }
 
-    /// The locked resource.
+    /// Returns the locked resource.
     pub const fn resource(&self) -> &Resource {
         &self.lock.resource
     }
 
-    /// The holder's token. `None` while the lock is reserved for a waiter.
+    /// Returns the holder's token, or `None` if the lock is reserved for a waiter.
     pub const fn token(&self) -> Option<&Token> {
         self.lock.token.as_ref()
     }
 
-    /// Which client holds the lock, and since when. `None` while the lock is reserved.
+    /// Returns the lock's holder, including when it acquired the lock, or `None` if the lock is
+    /// reserved for a waiter.
     pub const fn holder(&self) -> Option<&Holder> {
         self.holder.as_ref()
     }
 
-    /// The [label](Token::owner) of the holder, if it has one.
+    /// Returns the holder's [owner label](Token::owner), if it has one.
     pub fn owner(&self) -> Option<&str> {
         self.token()?.owner()
     }
 
-    /// How long this node still keeps the lock without a renewal; `None` if that is not known.
+    /// Returns the lock's remaining TTL on this node, or `None` if it is unknown.
     pub const fn remaining(&self) -> Option<Duration> {
         self.lock.remaining
     }
 
-    /// The number of processes in this node's queue for the lock.
+    /// Returns the number of processes queued for the lock on this node.
     pub fn waiting(&self) -> usize {
         self.lock.waiting.unwrap_or(0)
     }
 }
 
-/// The result of a reset: the token deleted on each node. `Display` prints it as one sentence.
+/// The result of resetting a lock, including the token that was deleted on each node.
+///
+/// The `Display` implementation prints a one-line summary.
 #[derive(Clone, Debug)]
-#[must_use = "nodes that failed may still keep the lock"]
+#[must_use = "the lock may still exist on nodes where the reset failed"]
 pub struct Reset {
     pub(crate) resource: Resource,
     pub(crate) nodes: Vec<NodeResult<Option<Token>>>,
 }
 
 impl Reset {
-    /// The token that each node has deleted, in the order in which the nodes were given. `None` if
-    /// the resource was free there.
+    /// Returns the token deleted on each node, in the order the nodes were configured. A node
+    /// reports `None` if the resource was already free there.
     pub fn nodes(&self) -> &[NodeResult<Option<Token>>] {
         &self.nodes
     }
 
-    /// Whether the reset succeeded on every node.
+    /// Returns `true` if the reset succeeded on every node.
     pub fn is_complete(&self) -> bool {
         self.nodes.iter().all(|node| node.answer.is_ok())
     }
 
-    /// The number of nodes on which the lock was deleted.
+    /// Returns the number of nodes that deleted the lock.
     pub fn removed(&self) -> usize {
         self.nodes
             .iter()

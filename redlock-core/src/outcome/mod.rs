@@ -1,4 +1,4 @@
-//! The results that callers get: errors, reports and states. They are plain data.
+//! Plain data types returned to callers: errors, reports and lock status.
 
 mod admin;
 mod error;

@@ -5,9 +5,9 @@ use crate::{rules::ReleaseOutcome, types::LossReason};
 
 /// The result of releasing a lock.
 ///
-/// You can ignore it: nodes that did not answer are released in the background, and their keys
-/// expire with the TTL. But an outcome other than [`Released`](ReleaseOutcome::Released) may mean
-/// that the lock was lost before.
+/// It's fine to ignore this value. If a node didn't respond, the release continues in the
+/// background, and the key expires after its TTL in any case. However, an outcome other than
+/// [`Released`](ReleaseOutcome::Released) may mean that the lock had already been lost.
 #[derive(Clone, Debug)]
 pub struct Release {
     pub(crate) outcome: ReleaseOutcome,
@@ -16,24 +16,31 @@ pub struct Release {
 }
 
 impl Release {
-    /// What has happened to the lock.
+    /// Returns the outcome of the release.
     pub const fn outcome(&self) -> ReleaseOutcome {
         self.outcome
     }
 
-    /// Whether the lock was held until now, and a majority of nodes has released it. This is also
-    /// false if [`hold_at_least`](crate::Lock::hold_at_least) keeps the lock.
+    /// Returns `true` if the lock was still held and a quorum of nodes released it.
+    ///
+    /// Note that this returns `false` when [`hold_at_least`](crate::Lock::hold_at_least) defers the
+    /// release.
     pub fn is_released(&self) -> bool {
         self.outcome == ReleaseOutcome::Released
     }
 
-    /// Checks for a loss that the guard had not noticed, for example after a reset.
+    /// Checks whether the lock was lost without the guard noticing, for example because it was
+    /// reset.
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the answers prove that no majority had the key, although the guard was
-    /// still valid. A refusal counts only from a node that
-    /// [never repeats a request](crate::Capability::AtMostOnce).
+    /// Returns [`Error::Lost`] if the responses prove that the key was no longer on a quorum of
+    /// nodes even though the guard was still valid.
+    ///
+    /// A release that executes twice is refused the second time, so a refusal only counts as proof
+    /// if the node supports [`AtMostOnce`](crate::Capability::AtMostOnce). Such a node may still
+    /// resend requests, but guarantees that any release it reports as refused was executed at most
+    /// once.
     pub fn check(&self) -> Result<(), Error> {
         if self.proves_loss {
             let report = self.report.clone();
@@ -46,7 +53,7 @@ impl Release {
         Ok(())
     }
 
-    /// The answers that had arrived when the outcome was known.
+    /// Returns the responses that had arrived by the time the outcome was decided.
     pub const fn report(&self) -> &Report {
         &self.report
     }
@@ -64,10 +71,10 @@ impl fmt::Display for Release {
             ReleaseOutcome::Kept => {
                 return write!(
                     f,
-                    "{resources:?} is kept until its minimum hold time has passed"
+                    "{resources:?} remains held until its minimum hold time elapses"
                 );
             }
-            ReleaseOutcome::Unknown => write!(f, "{resources:?} may not be released yet")?,
+            ReleaseOutcome::Unknown => write!(f, "{resources:?} may not have been released yet")?,
         }
         write!(f, ": {}", self.report)
     }

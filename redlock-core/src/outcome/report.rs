@@ -11,7 +11,9 @@ use crate::{
     types::{Holder, Moment, NodeResponse, Part, ResourceSet},
 };
 
-/// The answers of all nodes to one request. `Display` prints them as one sentence.
+/// The responses from all nodes to a single request.
+///
+/// The `Display` implementation prints a one-line summary.
 #[derive(Clone)]
 pub struct Report {
     pub(crate) action: Action,
@@ -19,17 +21,17 @@ pub struct Report {
     labels: Arc<[Arc<str>]>,
     responses: Responses,
     errors: Vec<(usize, NodeError)>,
-    /// How long the nodes had to answer.
+    /// How long the nodes were given to respond.
     timeout: Duration,
-    /// The node timeout of an attempt ended at this time.
+    /// When the attempt's node timeout expires.
     pub(crate) deadline: Moment,
-    /// The highest number in the queues of the nodes that refused an attempt.
+    /// The highest ticket number queued on the nodes that refused the attempt.
     pub(crate) last_ticket: u64,
-    /// The lowest number there, if they have reported it.
+    /// The lowest ticket number queued on those nodes, if they reported it.
     pub(crate) first_ticket: Option<u64>,
     /// The client that had the lock when an attempt was refused.
     pub(crate) holder: Option<Holder>,
-    /// Created when it is first needed. The report of a successful release is rarely read.
+    /// Built lazily, because the report for a successful release is rarely read.
     nodes: OnceLock<Vec<NodeResult<NodeResponse>>>,
 }
 
@@ -46,7 +48,7 @@ pub(crate) enum Action {
 }
 
 impl Report {
-    /// A report in which no node has an error.
+    /// Creates a report with no node errors.
     pub(crate) fn new(
         labels: &Arc<[Arc<str>]>,
         action: Action,
@@ -68,7 +70,7 @@ impl Report {
         }
     }
 
-    /// Adds the errors of the nodes that have failed, and how long the nodes had to answer.
+    /// Attaches the failed nodes' errors and the node timeout that applied.
     pub(crate) fn with_errors(
         mut self,
         errors: Vec<(usize, NodeError)>,
@@ -79,22 +81,23 @@ impl Report {
         self
     }
 
-    /// The resources of the lock, or the name of the semaphore or reader-writer lock.
+    /// Returns the lock's resources, or the name of the semaphore or reader-writer lock.
     pub const fn resources(&self) -> &ResourceSet {
         &self.resources
     }
 
-    /// The client that held the lock, if it was refused and the nodes have named one.
+    /// Returns the client that held the lock, if the request was refused and the nodes identified a
+    /// holder.
     pub const fn holder(&self) -> Option<&Holder> {
         self.holder.as_ref()
     }
 
-    /// The number of nodes, and how many of them are a majority.
+    /// Returns the number of nodes and how many of them form a majority.
     pub const fn quorum(&self) -> Quorum {
         self.responses.quorum()
     }
 
-    /// The answer of each node, in the order in which the nodes were given.
+    /// Returns each node's response, in the order the nodes were configured.
     pub fn nodes(&self) -> &[NodeResult<NodeResponse>] {
         self.nodes.get_or_init(|| {
             let responses = self.responses.iter().enumerate();
@@ -117,12 +120,12 @@ impl Report {
         NodeResult { label, answer }
     }
 
-    /// How many nodes have executed the request.
+    /// Returns the number of nodes that granted the request.
     pub fn granted(&self) -> usize {
         self.responses.granted().len()
     }
 
-    /// What was requested, such as `acquire "r"`.
+    /// Describes the request for use in error messages, for example `acquire "r"`.
     pub(crate) fn request(&self) -> String {
         let action = match self.action {
             Action::Acquire | Action::Read => "acquire",
@@ -164,8 +167,9 @@ impl fmt::Display for Report {
 }
 
 impl Report {
-    /// How many nodes agreed, how many were needed, and what the others answered. With a single
-    /// node, only its answer. If the holder has a name, that replaces the votes.
+    /// Writes the vote count, the quorum size and the responses from nodes that didn't grant the
+    /// request. With a single node, only its response is shown. If the holder has a name, the name
+    /// replaces the votes.
     fn write_answers(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut errors = self.nodes().iter().filter_map(NodeResult::error);
         if let Some(holder) = self.holder().filter(|holder| holder.name().is_some()) {
@@ -179,16 +183,16 @@ impl Report {
         let not_held = self.responses.missing_key();
         let mut parts = Vec::new();
         let refused = self.responses.refused().difference(not_held);
-        parts.extend(list("held by another at", refused));
-        parts.extend(list("not held at", not_held));
+        parts.extend(list("held by another client on", refused));
+        parts.extend(list("not held on", not_held));
         parts.extend(errors.map(ToString::to_string));
-        parts.extend(list("no answer yet from", self.responses.pending()));
+        parts.extend(list("no response yet from", self.responses.pending()));
         if self
             .responses
             .iter()
             .all(|response| response == NodeResponse::NotAsked)
         {
-            return f.write_str("other holders or waiters come first");
+            return f.write_str("queued behind other holders or waiters");
         }
         let quorum = self.quorum();
         if quorum.nodes() > 1 || parts.is_empty() {
@@ -196,7 +200,7 @@ impl Report {
                 Action::Acquire | Action::Read => "granted",
                 Action::Extend => "extended",
                 Action::Release => "released",
-                Action::Check => "can be used",
+                Action::Check => "usable",
             };
             let granted = self.granted();
             let nodes = quorum.nodes();

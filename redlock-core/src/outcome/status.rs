@@ -6,9 +6,10 @@ use crate::{
     types::{Holder, KeyState, Resource, Rounded, Token},
 };
 
-/// The state of a lock, and the answer of each node.
+/// A snapshot of a lock's state, including each node's response.
 ///
-/// It may be outdated when you read it. To be sure that you have the lock, acquire it.
+/// The state may have changed by the time you read it. The only way to be sure that you have a lock
+/// is to acquire it.
 #[derive(Clone, Debug)]
 pub struct Status {
     pub(crate) resource: Resource,
@@ -18,7 +19,7 @@ pub struct Status {
     pub(crate) nodes: Vec<NodeResult<KeyState>>,
 }
 
-/// The answer of one node, or its error.
+/// The response or error from a single node.
 #[derive(Clone, Debug)]
 pub struct NodeResult<T> {
     pub(crate) label: Arc<str>,
@@ -26,17 +27,17 @@ pub struct NodeResult<T> {
 }
 
 impl Status {
-    /// The resource that was inspected.
+    /// Returns the resource that was inspected.
     pub const fn resource(&self) -> &Resource {
         &self.resource
     }
 
-    /// The state of the lock according to a majority of the nodes.
+    /// Returns the lock's state according to a quorum of nodes.
     pub const fn state(&self) -> &LockState {
         &self.state
     }
 
-    /// The holder's token, if a majority of nodes has it.
+    /// Returns the holder's token, if a quorum of nodes agrees on one.
     pub const fn token(&self) -> Option<&Token> {
         match &self.state {
             LockState::Held { token, .. } => Some(token),
@@ -44,18 +45,18 @@ impl Status {
         }
     }
 
-    /// Which client holds the lock, and since when.
+    /// Returns the lock's holder, including when it acquired the lock.
     pub const fn holder(&self) -> Option<&Holder> {
         self.holder.as_ref()
     }
 
-    /// The [label](Token::owner) of the holder, if it has one.
+    /// Returns the holder's [owner label](Token::owner), if it has one.
     pub fn owner(&self) -> Option<&str> {
         self.token().and_then(Token::owner)
     }
 
-    /// A lower bound on the time until the lock expires. `None` if it is not held, or if the nodes
-    /// do not know.
+    /// Returns a lower bound on the time until the lock expires, or `None` if the lock isn't held
+    /// or the nodes don't know its expiry.
     pub const fn remaining(&self) -> Option<Duration> {
         match self.state {
             LockState::Held { remaining, .. } => remaining,
@@ -63,14 +64,16 @@ impl Status {
         }
     }
 
-    /// The number of processes that wait in the queue, including one that has a reservation. All
-    /// tasks that share a `Redlock` count as one. A process that has crashed counts until its turn
-    /// has passed.
+    /// Returns the number of processes in the wait queue, including any process the lock is
+    /// currently reserved for.
+    ///
+    /// Tasks that share a `Redlock` count as one process. A crashed process is counted until it
+    /// misses its turn.
     pub const fn waiting(&self) -> usize {
         self.waiting
     }
 
-    /// The answer of each node, in the order in which the nodes were given.
+    /// Returns each node's response, in the order the nodes were configured.
     pub fn nodes(&self) -> &[NodeResult<KeyState>] {
         &self.nodes
     }
@@ -82,21 +85,21 @@ impl Status {
 }
 
 impl<T> NodeResult<T> {
-    /// The label of the node.
+    /// Returns the node's label.
     pub fn label(&self) -> &str {
         &self.label
     }
 
-    /// What the node has answered.
+    /// Returns the node's response.
     ///
     /// # Errors
     ///
-    /// The error of the node.
+    /// Returns the node's error if the request failed.
     pub const fn answer(&self) -> Result<&T, &NodeError> {
         self.answer.as_ref()
     }
 
-    /// Why the node has failed; `None` if it has answered.
+    /// Returns the node's error, if the request failed.
     pub fn error(&self) -> Option<&NodeError> {
         self.answer.as_ref().err()
     }
@@ -128,9 +131,9 @@ impl fmt::Display for Status {
             LockState::Split => {
                 write!(
                     f,
-                    "{resource:?} is not held, but {held} of {nodes} nodes have keys of "
+                    "{resource:?} is not held, but {held} of {nodes} nodes have keys from "
                 )?;
-                f.write_str("clients without a majority")?;
+                f.write_str("clients that lack a quorum")?;
             }
             LockState::Unknown => {
                 write!(f, "the state of {resource:?} is unknown: ")?;

@@ -187,7 +187,10 @@ fn nothing_is_computed_if_the_lock_or_the_cache_fails() {
     let ComputeError::Cache(error) = error else {
         panic!("{error:?}")
     };
-    assert_eq!(error.to_string(), "the cache failed: no answer within 20ms");
+    assert_eq!(
+        error.to_string(),
+        "the cache failed: no response within 20ms"
+    );
     cache.fault_reads(CacheFault::None);
 
     let before = count_keys(&nodes);

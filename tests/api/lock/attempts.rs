@@ -106,7 +106,7 @@ async fn the_lock_is_granted_too_late() {
     let error = attempt.await.unwrap_err();
     assert!(matches!(error, Error::TooSlow(_)), "{error}");
     assert!(
-        error.to_string().contains("the majority answered too late"),
+        error.to_string().contains("the quorum responded too late"),
         "{error}"
     );
     assert_eq!(nodes.count_keys(), 0);

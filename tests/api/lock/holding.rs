@@ -372,7 +372,7 @@ async fn a_loss_is_reported_before_all_nodes_have_answered() {
     assert_eq!(
         lost.to_string(),
         "lost \"r\": too few nodes still have its key; 0 of 5 nodes extended, 3 needed; \
-         held by another at c; not held at a, b; no answer yet from d, e",
+         held by another client on c; not held on a, b; no response yet from d, e",
     );
     nodes.vacate([2], "r").await;
     nodes.assert_clean(&redlock).await;

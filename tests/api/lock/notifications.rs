@@ -194,7 +194,7 @@ async fn without_notifications_the_retry_policy_applies_and_only_a_node_that_cou
     let warnings = log.take();
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(
-        warnings[0].starts_with("b does not report releases, so waiting takes longer: "),
+        warnings[0].starts_with("b is not sending release notifications, so waits may be longer: "),
         "{warnings:?}"
     );
 }

@@ -190,13 +190,13 @@ async fn a_timeout_can_end_in_the_queue() {
     let error = redlock.lock("r").timeout(2 * SECOND).await.unwrap_err();
     assert!(start.elapsed() <= 2 * SECOND && start.elapsed() >= 1900 * MS);
     assert!(matches!(error, Error::TimedOut { .. }));
-    let message = "could not acquire \"r\" within 2s: other holders or waiters come first";
+    let message = "could not acquire \"r\" within 2s: queued behind other holders or waiters";
     assert_eq!(error.to_string(), message);
 
     assert_eq!(nodes.memory(0).calls().acquire, 0);
     let error = redlock.lock("r").timeout(Duration::ZERO).await.unwrap_err();
     assert!(
-        error.to_string().contains("held by another at a, b"),
+        error.to_string().contains("held by another client on a, b"),
         "{error}"
     );
 }

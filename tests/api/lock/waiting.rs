@@ -176,7 +176,7 @@ async fn an_error_is_one_sentence_that_names_all_nodes() {
         .await
         .unwrap_err();
     let message = "could not acquire \"orders:42\": 1 of 5 nodes granted, 3 needed; \
-                    held by another at b, c; d unreachable; no answer yet from e";
+                    held by another client on b, c; d unreachable; no response yet from e";
     assert_eq!(error.to_string(), message);
 
     nodes.script(3, RequestKind::Acquire, down);
@@ -187,7 +187,7 @@ async fn an_error_is_one_sentence_that_names_all_nodes() {
         .await
         .unwrap_err();
     let message = "could not acquire \"orders:42\": 1 of 5 nodes granted, 3 needed; \
-                    held by another at c; b timed out after 50 ms; d unreachable; \
+                    held by another client on c; b timed out after 50 ms; d unreachable; \
                     e timed out after 50 ms";
     assert_eq!(error.to_string(), message);
     let report = error.report().unwrap();

@@ -166,7 +166,7 @@ fn a_timeout_in_the_line_blames_no_node() {
     ];
     for call in calls {
         let check = |error: Error| {
-            let expected = "within 1s: too many requests of this process were waiting to be sent";
+            let expected = "within 1s: too many requests were queued in this process";
             assert!(error.to_string().ends_with(expected), "{error}");
         };
         assert_eq!(fleet.time(call.map(check)), SECOND);

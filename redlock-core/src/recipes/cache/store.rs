@@ -1,4 +1,4 @@
-//! A cache for computed values: [`Cache`].
+//! The [`Cache`] trait and its value and error types.
 
 use std::{error::Error, fmt, sync::Arc, time::Duration};
 
@@ -6,36 +6,38 @@ use async_trait::async_trait;
 
 use crate::types::Ttl;
 
-/// A store for computed values, such as a Redis server or a map. Used by
-/// [`get_or_compute`](crate::Redlock::get_or_compute).
+/// Storage for the values computed by [`get_or_compute`](crate::Redlock::get_or_compute), such as a
+/// Redis server or an in-memory map.
 ///
 /// # Contract
 ///
-/// * After [`write`](Self::write) has returned, all clients read the new value.
-/// * The cache measures the TTL of a value **with its own clock**, so the value expires for all
-///   readers at once. An expired value does not exist.
-/// * It may lose any value at any time, but never returns a part of one, or the value of another
-///   key.
-/// * Keys are arbitrary text, and values are arbitrary bytes.
-/// * Dropping the future of a call leaves the cache usable.
+/// Implementations must meet these requirements:
+///
+/// * Once [`write`](Self::write) returns, the new value is visible to all clients.
+/// * The cache measures TTLs **with its own clock**, so that a value expires for all readers
+///   simultaneously. Expired values are treated as missing.
+/// * The cache may evict any value at any time, but never returns a partial value or another key's
+///   value.
+/// * Keys can be arbitrary strings, and values can be arbitrary bytes.
+/// * The cache remains usable after a call is canceled.
 #[async_trait]
 pub trait Cache: fmt::Debug + Send + Sync + 'static {
-    /// Returns the value of this key, if there is one.
+    /// Returns the value stored under `key`, if any.
     ///
     /// # Errors
     ///
-    /// [`CacheError`] if the cache did not answer.
+    /// Returns an error if the cache doesn't respond.
     async fn read(&self, key: &str) -> Result<Option<Vec<u8>>, CacheError>;
 
-    /// Stores a value for `ttl`, and replaces an older one.
+    /// Stores a value for `ttl`, replacing any existing value.
     ///
     /// # Errors
     ///
-    /// [`CacheError`] if the cache did not answer, or could not store the value.
+    /// Returns an error if the cache doesn't respond or can't store the value.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the value may have been stored.
+    /// If the future is dropped, the value may or may not have been stored.
     async fn write(&self, key: &str, value: &[u8], ttl: Ttl) -> Result<(), CacheError>;
 }
 
@@ -47,7 +49,7 @@ pub struct CacheError {
 }
 
 impl CacheError {
-    /// An error with this cause, which must not contain passwords.
+    /// Creates an error from its underlying cause, which must not contain passwords.
     #[must_use]
     pub fn new(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self {
@@ -55,14 +57,14 @@ impl CacheError {
         }
     }
 
-    /// Creates the error for a cache that did not answer within this time.
+    /// Creates an error indicating that the cache didn't respond within `timeout`.
     #[must_use]
     pub fn timed_out(timeout: Duration) -> Self {
-        Self::new(format!("no answer within {timeout:?}"))
+        Self::new(format!("no response within {timeout:?}"))
     }
 
-    /// The underlying error. It can be downcast: the Redis caches of this project return a
-    /// [`NodeError`](crate::NodeError).
+    /// Returns the underlying error, which can be downcast. For the built-in Redis caches, this is
+    /// a [`NodeError`](crate::NodeError).
     pub fn cause(&self) -> &(dyn Error + Send + Sync + 'static) {
         &*self.cause
     }
@@ -75,7 +77,9 @@ impl Error for CacheError {
     }
 }
 
-/// A value that can be stored in a [`Cache`], as bytes.
+/// A value that can be converted to and from bytes for storage in a [`Cache`].
+///
+/// # Examples
 ///
 /// ```
 /// # mod redlocks { pub use redlock_core::{self as cache, *}; }
@@ -96,22 +100,22 @@ impl Error for CacheError {
 /// }
 /// ```
 pub trait CacheValue: Sized {
-    /// Why a conversion failed.
+    /// The error returned when a conversion fails.
     type Error: Into<Box<dyn Error + Send + Sync>>;
 
-    /// Converts the value to bytes.
+    /// Serializes the value.
     ///
     /// # Errors
     ///
-    /// If the conversion fails. The value is then not stored.
+    /// Returns an error if the value can't be serialized, in which case it isn't cached.
     fn to_bytes(&self) -> Result<Vec<u8>, Self::Error>;
 
-    /// Converts bytes to a value.
+    /// Deserializes a value.
     ///
     /// # Errors
     ///
-    /// If the conversion fails, for example because another version of the program has stored the
-    /// bytes. The value is then computed again.
+    /// Returns an error if the bytes are invalid, for example because a different version of your
+    /// application wrote them. The value is then recomputed.
     fn from_bytes(bytes: Vec<u8>) -> Result<Self, Self::Error>;
 }
 
@@ -150,6 +154,9 @@ mod tests {
         assert_eq!(error.to_string(), "the cache failed: connection refused");
         assert!(error.cause().is::<std::io::Error>());
         let late = CacheError::timed_out(Duration::from_millis(50));
-        assert_eq!(late.to_string(), "the cache failed: no answer within 50ms");
+        assert_eq!(
+            late.to_string(),
+            "the cache failed: no response within 50ms"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The record that one run of a scheduled job is done.
+//! Completion marks for scheduled jobs.
 
 use std::{
     sync::{
@@ -21,40 +21,41 @@ use crate::{
     types::{ConfigError, KeyState, Moment, Owner, Part, Resource, ResourceSet, Token, Ttl},
 };
 
-/// Records that one run of a scheduled job is done. Returned by
+/// A handle for marking one run of a scheduled job as done, returned by
 /// [`Once::acquire`](crate::Once::acquire).
 ///
-/// If it is dropped before it is set, the job is reported as [failed](JobOutcome::Failed).
+/// If the mark is dropped without being set, the job is reported as [failed](JobOutcome::Failed).
 #[derive(Clone, Debug)]
-#[must_use = "other hosts repeat the job unless you set the mark"]
+#[must_use = "other hosts will run the job again unless you set the mark"]
 pub struct Mark {
-    /// Has the name, the label and the TTL of the key that this host would set.
+    /// The name, owner label and TTL of the key that this host would set.
     key: Lock,
     /// The keys that any host may have set for this run.
     candidates: Vec<Resource>,
-    /// For a job with a period, the start of this host in milliseconds since 1970.
+    /// For a periodic job, when this host invoked it, in milliseconds since the Unix epoch.
     started: Option<u128>,
     window: Duration,
-    /// The job's retry policy, which tolerates an outage for the window.
+    /// The job's retry policy, which tolerates outages as long as the window.
     pub(super) retry: Retry,
     /// `None` until this host runs the job.
     pub(super) start: Option<Arc<JobStart>>,
 }
 
-/// How hosts recognise that they start the same run.
+/// How hosts determine that their invocations belong to the same run.
 #[derive(Clone, Debug)]
 pub(super) enum Schedule {
-    /// By the same text.
+    /// Invocations with the same tick string belong to the same run.
     Tick { tick: String, window: Duration },
-    /// By starts that are less than half of this period apart.
+    /// Invocations less than half a period apart belong to the same run.
     ///
-    /// Each half of a period is a time bucket with its own key, whose label has the time of the
-    /// start. So the mark of a run is in the bucket of any of its starts, or next to it.
+    /// Time is divided into buckets of half a period, each with its own key whose owner label
+    /// records the start time. A run's mark is therefore always in an invocation's own bucket or an
+    /// adjacent one.
     Period(Duration),
 }
 
 impl Schedule {
-    /// How late a host may be.
+    /// Returns how late a host may invoke the job without running it again.
     pub(super) fn window(&self) -> Duration {
         match self {
             Self::Tick { window, .. } => *window,
@@ -64,18 +65,18 @@ impl Schedule {
 }
 
 impl Mark {
-    /// Marks the run as done. Call this before you release the job's lock.
+    /// Marks the run as done. Call this before releasing the job's lock.
     ///
-    /// During an outage, this keeps trying for as long as the job's retry policy allows, but at
-    /// least for ten seconds. By default, that is the job's window.
+    /// During an outage, this retries for as long as the job's retry policy allows, which by
+    /// default is the job's window. It always retries for at least ten seconds.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] if too few nodes answered.
+    /// Returns [`Error::Unavailable`] if a quorum can't be reached.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, other hosts may not know that the job is done.
+    /// If the future is dropped, the mark may not be stored, so other hosts may run the job again.
     pub async fn set(&self) -> Result<(), Error> {
         let nodes = &self.key.client.nodes;
         let spec = self.key.spec()?;
@@ -87,7 +88,8 @@ impl Mark {
         let earliest_end = nodes.now().after(TIME_TO_MARK);
         let mut schedule = AttemptSchedule::new(self.retry);
         while let Err(error) = store_mark(nodes, &id, ttl).await {
-            // The mark should arrive before the next host, whatever the pauses of the policy are.
+            // Cap the policy's backoff, because the mark should be stored before the next host
+            // acquires the lock.
             let soon = nodes.now().after(LONGEST_PAUSE);
             let again_at = match nodes.again_at(&mut schedule, error.class()) {
                 Some(again_at) => again_at.min(soon),
@@ -106,14 +108,14 @@ impl Mark {
         }
     }
 
-    /// The mark of the run that starts now.
+    /// Creates the mark for a run starting now.
     pub(super) fn new(job: &Lock, schedule: &Schedule) -> Result<Self, ConfigError> {
         let client = &job.client;
         let spec = job.spec()?;
         let window = schedule.window();
         if window.as_millis() == 0 {
             return Err(ConfigError::new(
-                "the window is zero: use a longer window or period",
+                "the window must be at least 1ms: use a longer window or period",
             ));
         }
         let stem = spec.resources.first().with_suffix(Part::MARK_SEPARATOR);
@@ -145,8 +147,8 @@ impl Mark {
             label.truncate(Owner::MAX_BYTES);
             key = key.owner(label);
         }
-        // The builder has checked its own TTL against the node timeout and the drift. A shorter one
-        // may be invalid.
+        // The builder validated its own TTL against the node timeout and clock drift, but a shorter
+        // one might be invalid.
         let lifetime = lifetime.max(key.settings.ttl());
         let key = key
             .ttl(lifetime)
@@ -168,11 +170,11 @@ impl Mark {
         })
     }
 
-    /// Whether any host has set the mark.
+    /// Returns `true` if any host has set the mark.
     pub(super) async fn read(&self, acquisition: &Acquisition) -> Result<bool, Error> {
         let reads = try_join_all(self.candidates.iter().map(|key| acquisition.inspect(key)));
         let keys = acquisition.run_step(reads).await?;
-        // One node is enough: nothing sets a key before the job has ended.
+        // A single node is enough, because the key is never set before the job finishes.
         for node in keys.iter().flat_map(Status::nodes) {
             if matches!(node.answer(), Ok(KeyState::Held { token, .. }) if self.is_of_this_run(token))
             {
@@ -196,8 +198,8 @@ impl Mark {
     }
 }
 
-/// One start of a job. Observers receive its first outcome, or a failure if it is dropped without
-/// one.
+/// One invocation of a job. Reports its first outcome to observers, or a failure if it is dropped
+/// without one.
 #[derive(derive_more::Debug)]
 pub(super) struct JobStart {
     #[debug(skip)]
@@ -229,12 +231,12 @@ impl Drop for JobStart {
     }
 }
 
-/// Reads a mark so often that it cannot be set and expire between two readings.
+/// Polls a mark frequently enough that it can't be set and expire between two reads.
 pub(super) struct MarkWatch<'a> {
     mark: &'a Mark,
     /// The shortest time that the nodes keep the mark, measured by this host's clock.
     lifetime: Duration,
-    /// A mark that this host must not miss was set after this moment, if at all.
+    /// Any mark that this host must detect was set after this moment.
     unmarked_at: Moment,
 }
 
@@ -247,7 +249,7 @@ impl<'a> MarkWatch<'a> {
         }
     }
 
-    /// Whether the job is done.
+    /// Returns `true` if the job is done.
     pub(super) async fn read(&mut self, acquisition: &Acquisition) -> Result<bool, Error> {
         let runtime = self.mark.key.runtime();
         let sent = runtime.now();
@@ -263,8 +265,8 @@ impl<'a> MarkWatch<'a> {
         Ok(false)
     }
 
-    /// Reads the mark, but ignores an outage: the lock's retry policy decides how long to tolerate
-    /// one.
+    /// Reads the mark, ignoring outages. The lock's retry policy decides how long to tolerate
+    /// those.
     pub(super) async fn poll(&mut self, acquisition: &Acquisition) -> Result<bool, Error> {
         match self.read(acquisition).await {
             Err(Error::Undecided(_)) => Ok(false),
@@ -286,10 +288,10 @@ impl<'a> MarkWatch<'a> {
     }
 }
 
-/// Sends a mark to each node once. Succeeds when a majority has a mark, set by any client.
+/// Sends the mark to each node once, and succeeds when a quorum has a mark from any client.
 ///
-/// A mark is a record, not a lock, so nothing deletes it after a failure. A request that has timed
-/// out may still be executed, and the next try counts on its key.
+/// Unlike a lock, a mark isn't rolled back after a failure. A request that timed out may still be
+/// executed, and the next attempt relies on the key it sets.
 async fn store_mark(nodes: &Arc<Nodes>, mark: &LockId, ttl: Ttl) -> Result<(), Error> {
     nodes.background.start()?;
     nodes.connect().await;
@@ -305,7 +307,7 @@ async fn store_mark(nodes: &Arc<Nodes>, mark: &LockId, ttl: Ttl) -> Result<(), E
             errors.push((answer.node, error));
         }
         if responses.granted().union(responses.refused()).len() >= nodes.quorum.majority() {
-            // The slower nodes get the mark too.
+            // Let the requests to slower nodes finish in the background.
             nodes.background.run(calls.drain(deadline, |_, _| None));
             return Ok(());
         }
@@ -316,14 +318,16 @@ async fn store_mark(nodes: &Arc<Nodes>, mark: &LockId, ttl: Ttl) -> Result<(), E
     Err(Error::Unavailable(Box::new(report)))
 }
 
-/// While the list of nodes is being changed, a host with a shorter list may have set the mark. Only
-/// a majority is sure to include one of its nodes.
+/// Returns `true` unless a majority responded. While the node list is being changed, a host with a
+/// shorter list may have set the mark, and only a majority is guaranteed to include one of its
+/// nodes.
 fn is_undecided(status: &Status) -> bool {
     let failed = status.nodes().iter().filter_map(NodeResult::error).count();
     failed * 2 >= status.nodes().len()
 }
 
-/// Giving up a mark repeats the job, so even a policy with few attempts tries for this long.
+/// The minimum time to keep retrying, regardless of the retry policy, because failing to set the
+/// mark causes a duplicate run.
 const TIME_TO_MARK: Duration = Duration::from_secs(10);
 
 const LONGEST_PAUSE: Duration = Duration::from_millis(250);

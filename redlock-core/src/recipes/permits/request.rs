@@ -1,11 +1,11 @@
-//! What a caller wants, and which callers can be served together.
+//! Permit requests, and the rules for which of them can be served together.
 
 use std::sync::Arc;
 
 use super::{Demand, Names};
 use crate::acquire::Acquisition;
 
-/// What a caller wants.
+/// A caller's request for permits.
 pub(super) struct Request {
     pub(super) acquisition: Acquisition,
     pub(super) names: Arc<Names>,
@@ -15,7 +15,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// The number of permits that the caller wants.
+    /// Returns the number of permits requested.
     pub(super) fn size(&self) -> usize {
         match self.demand {
             Demand::Any(permits) => permits,
@@ -23,8 +23,8 @@ impl Request {
         }
     }
 
-    /// Whether guards that were acquired for `other` suit this request, and the other way round.
-    /// A guard keeps the settings of its attempt, so these must be equal too.
+    /// Returns `true` if guards acquired for the two requests are interchangeable. A guard keeps
+    /// the settings it was acquired with, so those must match too.
     pub(super) fn can_use_guards_of(&self, other: &Self) -> bool {
         self.demand == other.demand
             && self.agrees_on_permit_count(other)
@@ -34,25 +34,25 @@ impl Request {
                 .has_settings_of(&other.acquisition.spec)
     }
 
-    /// Whether the caller must be the only one that takes permits while it waits. Otherwise,
-    /// callers that need only one permit could starve it.
+    /// Returns `true` if other callers must be kept from taking permits while this one waits.
+    /// Otherwise, single-permit callers could starve it.
     pub(super) fn closes_gate(&self) -> bool {
         self.demand != Demand::Any(1)
     }
 
-    /// Whether the batch that began with `first` can serve this request. The gate is closed, or
-    /// not, when it is acquired for `first`. A later request cannot close it.
+    /// Returns `true` if this request can join the batch started by `first`. Whether the gate is
+    /// closed is decided when it is acquired for `first`, so a later request can't close it.
     pub(super) fn fits_batch_of(&self, first: &Self) -> bool {
         (first.closes_gate() || !self.closes_gate()) && self.agrees_on_permit_count(first)
     }
 
-    /// Whether both callers have created the semaphore with the same number of permits. If not,
-    /// one of them must not get the additional permits of the other.
+    /// Returns `true` if both callers created the semaphore with the same number of permits. A
+    /// caller with a lower limit must not be given one of the other's extra permits.
     pub(super) fn agrees_on_permit_count(&self, other: &Self) -> bool {
         self.names.permits.len() == other.names.permits.len()
     }
 
-    /// Whether two round trips would end before the caller times out.
+    /// Returns `true` if there is time for two round trips before the caller's deadline.
     pub(super) fn has_time_for_an_attempt(&self) -> bool {
         let nodes = self.acquisition.nodes();
         let answered_by = || nodes.now().after(nodes.rtt.round_trip() * 2);

@@ -10,8 +10,10 @@ use crate::{
 };
 
 impl Redlock {
-    /// A reader-writer lock: either one writer, or up to 32 readers at the same time, in all
-    /// processes together.
+    /// Creates a reader-writer lock that allows either one writer or up to 32 concurrent readers
+    /// across all processes.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
@@ -34,63 +36,66 @@ impl Redlock {
     }
 }
 
-/// A distributed lock that allows either several readers or one writer. Created by
+/// A distributed lock that allows either multiple readers or one writer, created by
 /// [`Redlock::rw_lock`].
 ///
-/// It is a [`Semaphore`](crate::Semaphore) with 32 permits: a reader holds one of them, and a
-/// writer all of them together. Both have an ordinary [`Guard`], which renews itself and can be
-/// lost.
+/// It works like a [`Semaphore`](crate::Semaphore) with 32 permits, where a reader holds one permit
+/// and a writer holds all of them. Both receive an ordinary [`Guard`], so the lock is renewed
+/// automatically and can be lost.
 ///
-/// Neither side starves: while a writer waits or writes, new readers and writers take turns like
-/// the waiters of an ordinary lock.
+/// # Fairness
+///
+/// Neither readers nor writers starve. While a writer holds the lock or is waiting for it, new
+/// readers and writers queue just as they would for an ordinary lock.
 ///
 /// # Deadlocks
 ///
-/// A task that holds a read guard must not wait for this lock again. A `write` would wait for the
-/// task itself. A second `read` would wait behind any writer that has arrived meanwhile, and that
-/// writer waits for the first guard. tokio's `RwLock` has the same rule.
+/// As with Tokio's `RwLock`, a task that holds a read guard must not wait for the same lock again.
+/// Calling `write` would wait for the task's own guard. A second `read` would queue behind any
+/// writer that arrived in the meantime, which is itself waiting for the first guard.
 ///
 /// # Keys
 ///
-/// Writing needs nodes that support [several resources](Redlock::lock_all). The locks of
-/// `rw_lock("prices")` are called `prices#redlocks:{d403}reader:0` and so on. In a Redis Cluster,
-/// the hash tag keeps them in one hash slot. A name must not contain `{}` there, which disables
-/// tags.
+/// Write locks require nodes that support [locking multiple resources](Redlock::lock_all).
+/// `rw_lock("prices")` uses locks named `prices#redlocks:{d403}reader:0` and so on. On Redis
+/// Cluster, the hash tag keeps them in the same slot, so the name must not contain `{}`, which
+/// disables hash tags.
 #[derive(Clone, Debug)]
-#[must_use = "this holds nothing until you read or write"]
+#[must_use = "the lock is not acquired until you call `read` or `write`"]
 pub struct RwLock {
     permits: Permits,
 }
 
 impl RwLock {
-    /// Sets how long to wait for the lock. Default: the
-    /// [builder's](crate::RedlockBuilder::timeout), or no limit.
+    /// Sets how long to wait for the lock. Defaults to the
+    /// [builder's timeout](crate::RedlockBuilder::timeout), or no limit if that isn't set.
     pub fn timeout(self, timeout: Duration) -> Self {
         self.configure_lock(|lock| lock.timeout(timeout))
     }
 
-    /// Changes other settings of the locks, such as their [`ttl`](Lock::ttl) or
+    /// Configures the underlying locks, for example their [`ttl`](Lock::ttl) or
     /// [`owner`](Lock::owner).
     pub fn configure_lock(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         self.permits.lock = settings(self.permits.lock);
         self
     }
 
-    /// Acquires the lock for reading, waiting until there is no writer, and fewer than 32 readers.
+    /// Acquires shared read access, waiting until there is no writer and there are fewer than 32
+    /// readers.
     ///
     /// # Errors
     ///
-    /// Any error from awaiting a [`Lock`].
+    /// Returns any error from awaiting a [`Lock`].
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, whatever it has acquired is released in the background.
+    /// If the future is dropped, anything it acquired is released in the background.
     pub fn read(&self) -> impl Future<Output = Result<Guard, Error>> + use<> {
         let this = self.clone();
         async move {
             let acquisition = this.permits.begin(Demand::Any(1))?;
             let mut result = this.wait_to_read(&acquisition).await;
-            // The message then names the limit, which a reader may not expect.
+            // Mention the reader limit in the error, since the caller may not expect one.
             if let Err(Error::TimedOut { last, .. }) = &mut result
                 && let Error::Contended(report) = &mut **last
             {
@@ -100,16 +105,16 @@ impl RwLock {
         }
     }
 
-    /// Tries to acquire the lock for reading. Returns `None` if a writer holds it or is waiting for
-    /// it, or if there are already 32 readers.
+    /// Attempts to acquire shared read access without waiting. Returns `None` if a writer holds the
+    /// lock or is waiting for it, or if there are already 32 readers.
     ///
     /// # Errors
     ///
-    /// The same as for [`Lock::try_acquire`].
+    /// Returns the same errors as [`Lock::try_acquire`].
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, whatever it has acquired is released in the background.
+    /// If the future is dropped, anything it acquired is released in the background.
     pub fn try_read(&self) -> impl Future<Output = Result<Option<Guard>, Error>> + use<> {
         let this = self.clone();
         async move {
@@ -120,16 +125,16 @@ impl RwLock {
         }
     }
 
-    /// Acquires the lock for writing, waiting until there are no readers and no other writer.
+    /// Acquires exclusive write access, waiting until there are no readers and no other writer.
     ///
     /// # Errors
     ///
-    /// Any error from awaiting a [`Lock`]. [`Error::Config`] if a node does not support locks on
-    /// several resources.
+    /// Returns any error from awaiting a [`Lock`], or [`Error::Config`] if a node doesn't support
+    /// locking multiple resources.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, whatever it has acquired is released in the background.
+    /// If the future is dropped, anything it acquired is released in the background.
     pub fn write(&self) -> impl Future<Output = Result<Guard, Error>> + use<> {
         let this = self.clone();
         async move {
@@ -138,17 +143,17 @@ impl RwLock {
         }
     }
 
-    /// Acquires the lock for writing, if it is free. `None` means that there are readers or another
-    /// writer.
+    /// Attempts to acquire exclusive write access without waiting. Returns `None` if the lock is
+    /// held by readers or another writer.
     ///
     /// # Errors
     ///
-    /// Any error from [`Lock::try_acquire`]. [`Error::Config`] if a node does not support locks on
-    /// several resources.
+    /// Returns any error from [`Lock::try_acquire`], or [`Error::Config`] if a node doesn't support
+    /// locking multiple resources.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, whatever it has acquired is released in the background.
+    /// If the future is dropped, anything it acquired is released in the background.
     pub fn try_write(&self) -> impl Future<Output = Result<Option<Guard>, Error>> + use<> {
         let this = self.clone();
         async move { this.permits.lock_on(Demand::All)?.try_acquire().await }

@@ -13,18 +13,20 @@ impl Redlock {
     /// Creates a semaphore that allows at most `permits` holders across all processes. `permits`
     /// must be between 1 and 64.
     ///
+    /// This doesn't contact the nodes, so you can create a semaphore wherever you need one.
+    ///
+    /// # Examples
+    ///
     /// ```
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
     /// let permit = redlock.semaphore("render", 5).acquire().await?;
-    /// // At most five tasks are here.
+    /// // At most five tasks can run this section concurrently.
     /// permit.release().await;
     /// # Ok(())
     /// # }
     /// ```
-    ///
-    /// Creating a semaphore sends no requests, so you can create one wherever you need it.
     pub fn semaphore(&self, name: impl AsRef<str>, permits: usize) -> Semaphore {
-        // An invalid number is reported by each call.
+        // An invalid count is reported later, by each call that acquires permits.
         let parts = (0..permits.clamp(1, Part::MAX_PERMITS)).map(Part::Permit);
         Semaphore {
             permits: Permits::new(self, name.as_ref(), Part::Gate, parts),
@@ -33,19 +35,28 @@ impl Redlock {
     }
 }
 
-/// Limits how many clients do something at the same time. Created by [`Redlock::semaphore`].
+/// A distributed counting semaphore that limits concurrency across processes, created by
+/// [`Redlock::semaphore`].
 ///
-/// A permit is an ordinary lock with its own [`Guard`]. It renews itself, and it can be lost. The
-/// locks of the semaphore `render` are called `render#redlocks:{37ec}permit:0` and so on. The hash
-/// tag depends on the name, so a Redis Cluster spreads semaphores over its masters.
+/// Each permit is an ordinary lock with its own [`Guard`], so it is renewed automatically and can
+/// be lost. All clients should use the same number of permits. If they disagree, the highest number
+/// is the effective limit.
 ///
-/// Processes that have to wait queue at one more lock, the gate. Its holder serves all its callers
-/// in one batch, up to the number of permits. A batch takes about four round trips. If several
-/// permits are free, a new caller may take all but the last without queueing. If a waiting process
-/// dies, the others wait for about two seconds at most, whatever the TTL. With distant nodes, they
-/// wait longer.
+/// # Fairness
 ///
-/// All clients should use the same number of permits. If they do not, the largest number applies.
+/// Waiting processes queue on an additional lock called the gate. The process holding the gate
+/// serves its waiting tasks in one batch, up to the total number of permits, which takes about four
+/// round trips. When multiple permits are free, a new caller may bypass the queue and take all but
+/// the last one.
+///
+/// If a waiting process crashes, it delays the others by at most about two seconds, regardless of
+/// the TTL. The delay is longer with high-latency nodes.
+///
+/// # Keys
+///
+/// A semaphore named `render` uses locks named `render#redlocks:{37ec}permit:0` and so on. The hash
+/// tag is derived from the name, so Redis Cluster distributes different semaphores across its
+/// masters.
 #[derive(Clone, Debug)]
 #[must_use = "a semaphore does nothing until you acquire a permit"]
 pub struct Semaphore {
@@ -54,31 +65,32 @@ pub struct Semaphore {
 }
 
 impl Semaphore {
-    /// Sets how long to wait for permits. Default: the [builder's](crate::RedlockBuilder::timeout),
-    /// or no limit.
+    /// Sets how long to wait for permits. Defaults to the
+    /// [builder's timeout](crate::RedlockBuilder::timeout), or no limit if that isn't set.
     pub fn timeout(self, timeout: Duration) -> Self {
         self.configure_lock(|lock| lock.timeout(timeout))
     }
 
-    /// Changes other settings of the permits, such as their [`ttl`](Lock::ttl) or
+    /// Configures the permits' underlying locks, for example their [`ttl`](Lock::ttl) or
     /// [`owner`](Lock::owner).
     pub fn configure_lock(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         self.permits.lock = settings(self.permits.lock);
         self
     }
 
-    /// Acquires a permit, waiting until one is free. Dropping the guard returns it.
+    /// Acquires a permit, waiting until one is available. Dropping the guard releases the permit.
     ///
-    /// Waiting processes take turns. Tasks of one process get permits in the order in which they
-    /// started to wait.
+    /// Waiting processes are served in turn, and tasks within a process receive permits in the
+    /// order they started waiting.
     ///
     /// # Errors
     ///
-    /// Any error from awaiting a [`Lock`]. [`Error::Config`] if the number of permits is invalid.
+    /// Returns any error from awaiting a [`Lock`], or [`Error::Config`] if the number of permits is
+    /// invalid.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, whatever it has acquired is released in the background.
+    /// If the future is dropped, anything it acquired is released in the background.
     pub fn acquire(&self) -> impl Future<Output = Result<Guard, Error>> + use<> {
         let this = self.clone();
         async move {
@@ -88,17 +100,18 @@ impl Semaphore {
         }
     }
 
-    /// Acquires a permit if one is free. `None` means that others hold all of them.
+    /// Attempts to acquire a permit without waiting. Returns `None` if all permits are held.
     ///
-    /// This does not queue, so it can get a permit before a waiting caller.
+    /// This method bypasses the queue, so it may take a permit ahead of a waiting caller.
     ///
     /// # Errors
     ///
-    /// Any error from [`Lock::try_acquire`]. [`Error::Config`] if the number of permits is invalid.
+    /// Returns any error from [`Lock::try_acquire`], or [`Error::Config`] if the number of permits
+    /// is invalid.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, whatever it has acquired is released in the background.
+    /// If the future is dropped, anything it acquired is released in the background.
     pub fn try_acquire(&self) -> impl Future<Output = Result<Option<Guard>, Error>> + use<> {
         let this = self.clone();
         async move {
@@ -107,19 +120,20 @@ impl Semaphore {
         }
     }
 
-    /// Acquires this many permits. They are collected one by one as they become free, so callers
-    /// that want a single permit cannot starve this call.
+    /// Acquires the given number of permits, waiting if necessary.
     ///
-    /// Do not call this while you hold a permit of the same semaphore: you could wait for yourself.
+    /// Permits are collected one at a time as they become available, so callers that only need a
+    /// single permit can't starve this call. Don't call this while holding a permit from the same
+    /// semaphore, as that can deadlock.
     ///
     /// # Errors
     ///
-    /// Any error from [`acquire`](Self::acquire). [`Error::Config`] if the semaphore has fewer
-    /// permits than requested. No permits are held after an error.
+    /// Returns any error from [`acquire`](Self::acquire), or [`Error::Config`] if the semaphore has
+    /// fewer permits than requested. No permits are held after an error.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, whatever it has acquired is released in the background.
+    /// If the future is dropped, anything it acquired is released in the background.
     pub fn acquire_many(
         &self,
         permits: usize,
@@ -173,6 +187,6 @@ fn check(given: usize, most: usize) -> Result<(), ConfigError> {
         return Ok(());
     }
     Err(ConfigError::new(format!(
-        "{given} permits are not possible, the number must be between 1 and {most}"
+        "the number of permits must be between 1 and {most}, got {given}"
     )))
 }

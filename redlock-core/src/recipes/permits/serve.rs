@@ -1,4 +1,4 @@
-//! Acquires permits for the callers of this process, in their order and many at a time.
+//! Acquires permits for local callers, in order and in concurrent batches.
 
 use std::{convert::Infallible, sync::Arc};
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::held::Guard;
 
-/// Serves the callers until it is dropped.
+/// Serves callers until the future is dropped.
 pub(super) async fn serve_callers(callers: Arc<Callers>) -> Infallible {
     loop {
         let first = callers.until_any().await;
@@ -24,8 +24,8 @@ pub(super) async fn serve_callers(callers: Arc<Callers>) -> Infallible {
     }
 }
 
-/// Serves the callers that wait now. If they cannot all have a permit at once, this acquires the
-/// gate and serves a batch.
+/// Serves the callers that are currently waiting. If they can't all get a permit immediately, this
+/// acquires the gate and serves a batch.
 async fn serve_next(callers: &Arc<Callers>, first: &Arc<Request>) -> Result<(), FailedRequest> {
     let failure = |error| FailedRequest(Arc::clone(first), error);
     if !first.closes_gate() {
@@ -47,7 +47,7 @@ async fn serve_next(callers: &Arc<Callers>, first: &Arc<Request>) -> Result<(), 
     result
 }
 
-/// Serves the callers that need one permit, as far as that is possible without waiting.
+/// Serves as many single-permit callers as possible without waiting.
 async fn take_free_permits(
     callers: &Arc<Callers>,
     first: &Request,
@@ -62,8 +62,8 @@ async fn take_free_permits(
     };
     let grant = |request: &Request, guard| callers.grant(request, vec![guard]);
     if gate == GateState::Free {
-        // A guess saves the reading while most permits are free. It keeps the order only among
-        // callers that can use each other's guards.
+        // Guessing saves a read when most permits are free, but only preserves ordering among
+        // callers whose guards are interchangeable.
         let alike = next_while(callers, count, |next| next.can_use_guards_of(first));
         let mut guesses = Watch::assuming_free(callers, unused().take(alike.len()));
         guesses.acquire(alike, grant).await?;
@@ -82,8 +82,8 @@ async fn take_free_permits(
     watch.acquire(singles(callers, first, most), grant).await
 }
 
-/// Serves callers while this process holds the gate. A batch has as many permits as they want at
-/// its beginning, but not more than there are.
+/// Serves one batch while this process holds the gate. The batch size is the number of permits
+/// requested when the batch starts, capped at the total number of permits.
 async fn serve_batch(callers: &Arc<Callers>, first: &Request) -> Result<(), FailedRequest> {
     let count = first.names.permits.len();
     let wanted: usize = callers.next(count).iter().map(|next| next.size()).sum();
@@ -110,7 +110,7 @@ async fn serve_batch(callers: &Arc<Callers>, first: &Request) -> Result<(), Fail
                     left -= next.size();
                     callers.grant(&next, guards?);
                 }
-                // A cancelled attempt takes its permit out of the watch.
+                // Canceling an attempt drops its permit from the watch, so rebuild it.
                 () = callers.until_next_differs(&next).fuse() => watch = Watch::all(callers, first),
             }
         }
@@ -129,7 +129,7 @@ async fn acquire_several(
     }
 }
 
-/// Acquires permits as they become free, and keeps them meanwhile.
+/// Acquires permits as they become free, extending them until there are enough.
 async fn collect(
     request: &Arc<Request>,
     wanted: usize,
@@ -171,7 +171,7 @@ async fn acquire_as_one(callers: &Callers, request: &Arc<Request>) -> Result<Gua
     }
 }
 
-/// The next requests, as far as each is for one of the permits of `first`.
+/// Returns the leading run of single-permit requests that agree with `first` on the permit count.
 fn singles(callers: &Callers, first: &Request, limit: usize) -> Vec<Arc<Request>> {
     next_while(callers, limit, |next| {
         next.demand == Demand::Any(1) && next.agrees_on_permit_count(first)

@@ -1,4 +1,4 @@
-//! Waits until permits that are taken look free: [`TakenPermits`].
+//! Waiting for held permits to become free. See [`TakenPermits`].
 
 use std::{future::pending, mem, sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use futures::{
 use super::callers::Callers;
 use crate::{acquire::ProcessWaiter, outcome::Error, types::ResourceSet};
 
-/// A permit that looks free, with the number of nodes on which it does.
+/// A permit that appears to be free, and the number of nodes that reported it as free.
 pub(super) type FreePermit = (usize, ProcessWaiter);
 
 /// The permits that a process waits for.
@@ -38,7 +38,7 @@ impl TakenPermits {
         }
     }
 
-    /// For up to `count` permits, on nodes that cannot notify.
+    /// Creates a set that polls up to `count` permits, for nodes without notifications.
     pub(super) fn polled(callers: &Arc<Callers>, count: usize) -> Self {
         let (arrivals, added) = unbounded();
         let poller = Poller {
@@ -56,7 +56,7 @@ impl TakenPermits {
         Self::Polled { arrivals, free }
     }
 
-    /// Adds a permit. It is first read when the future returns it.
+    /// Adds a permit, which isn't read until the given future yields it.
     pub(super) fn add(&self, permit: impl Future<Output = ProcessWaiter> + Send + 'static) {
         match self {
             Self::Notified { callers, waits } => {
@@ -68,11 +68,12 @@ impl TakenPermits {
         }
     }
 
-    /// Waits until a permit looks free, and removes it.
+    /// Waits until a permit appears to be free, and removes it from the set.
     ///
     /// # Cancel safety
     ///
-    /// No permit is lost, and the next call continues any pause or read.
+    /// This method is cancel safe. No permit is lost, and the next call resumes any delay or read
+    /// in progress.
     pub(super) async fn next_free(&mut self) -> FreePermit {
         let next = match self {
             Self::Notified { waits, .. } => waits.next().await,
@@ -101,14 +102,15 @@ async fn until_free(callers: Arc<Callers>, mut permit: ProcessWaiter) -> FreePer
 struct Poller {
     callers: Arc<Callers>,
     arrivals: BoxStream<'static, Vec<ProcessWaiter>>,
-    /// The last one sets the pace. It has arrived last, and the pauses of a waiter grow with time.
+    /// The newest permit, at the end, sets the polling interval, since waiters back off over time.
     permits: Vec<ProcessWaiter>,
-    /// The refusal for the permit that expires first. A pause ends at that time, at the latest.
+    /// The refusal for the permit that expires first. The next poll happens no later than that
+    /// expiry.
     first_to_expire: Option<Error>,
 }
 
 impl Poller {
-    /// Waits until the pause ends, or further permits arrive.
+    /// Waits until the next poll is due or more permits are added.
     async fn until_due(&mut self) {
         let pause = async {
             match (self.permits.last_mut(), &self.first_to_expire) {
