@@ -1,4 +1,4 @@
-//! Creates a `Redlock` from URLs, and chooses the kind of each node by its scheme.
+//! Creates a `Redlock` from URLs, selecting each node's backend by its scheme.
 
 mod store_kind;
 
@@ -6,34 +6,38 @@ use redlock_core::{ConfigError, Error, Redlock, RedlockBuilder};
 
 pub use self::store_kind::StoreKind;
 
-/// Creates a [`Redlock`] for one or several independent servers, with the default settings.
+/// Creates a [`Redlock`] with the default settings for one or more independent servers.
+///
+/// Each URL's scheme selects the backend:
 ///
 /// ```no_run
 /// # fn main() -> Result<(), redlocks::Error> {
 /// let one = redlocks::open("redis://127.0.0.1:6379")?;
 /// let three = redlocks::open(["redis://a", "redis://b", "redis://c"])?;
-/// let database = redlocks::open("postgres://app@db/shop")?; // needs the feature `postgres`
-/// let other = redlocks::open("mysql://app@db/shop")?; // needs the feature `mysql`
-/// let in_pod = redlocks::open("kubernetes://")?; // needs the feature `kubernetes-tls-ring`
+/// let database = redlocks::open("postgres://app@db/shop")?; // `postgres` feature
+/// let other = redlocks::open("mysql://app@db/shop")?; // `mysql` feature
+/// let in_pod = redlocks::open("kubernetes://")?; // `kubernetes-tls-ring` feature
 /// # Ok(())
 /// # }
 /// ```
 ///
-/// It connects when the first lock needs it, and again after a connection was lost. To find a wrong
-/// address or password earlier, call [`Redlock::check`]. For other settings, use [`builder`].
+/// The client connects lazily when the first lock needs it, and reconnects if a connection is lost.
+/// Call [`Redlock::check`] to catch a wrong address or password at startup. To change the settings,
+/// use [`builder`].
 ///
-/// Redis servers use the `redis` crate. They use `fred` if only that client is enabled, or if only it
-/// has the features that the URL needs, such as TLS.
+/// Redis URLs use the `redis` crate, falling back to `fred` if it is the only enabled client or the
+/// only one with the features a URL requires, such as TLS.
 ///
 /// # Errors
 ///
-/// [`Error::Config`] if a URL is invalid or needs another feature, if there is none, or if two name
-/// the same server. Messages do not show passwords.
+/// Returns [`Error::Config`] if no URL is given, if a URL is invalid or requires a disabled Cargo
+/// feature, or if two URLs refer to the same server. Error messages never include passwords.
+#[doc(alias = "backend")]
 pub fn open<Kind>(urls: impl IntoUrls<Kind>) -> Result<Redlock, Error> {
     builder(urls)?.build()
 }
 
-/// Like [`open`], but returns a builder for further settings.
+/// Like [`open`], but returns a [`RedlockBuilder`] so that you can change the settings.
 ///
 /// ```
 /// # fn main() -> Result<(), redlocks::Error> {
@@ -44,7 +48,7 @@ pub fn open<Kind>(urls: impl IntoUrls<Kind>) -> Result<Redlock, Error> {
 ///
 /// # Errors
 ///
-/// [`Error::Config`] if a URL is invalid or needs another feature.
+/// Returns [`Error::Config`] if a URL is invalid or requires a disabled Cargo feature.
 pub fn builder<Kind>(urls: impl IntoUrls<Kind>) -> Result<RedlockBuilder, Error> {
     let mut builder = Redlock::builder();
     for (index, url) in urls.into_urls().iter().enumerate() {
@@ -59,13 +63,14 @@ pub fn builder<Kind>(urls: impl IntoUrls<Kind>) -> Result<RedlockBuilder, Error>
     Ok(builder)
 }
 
-/// The argument of [`open`]: a string, or several URLs in an array, a slice, a `Vec` or an iterator.
+/// One or more server URLs, as accepted by [`open`].
 ///
-/// A string can have several URLs, as in `REDLOCK_NODES`: whitespace separates them, and so does a
-/// comma before a scheme.
+/// This trait is implemented for strings, and for arrays, slices, `Vec`s and iterators of strings.
+/// A single string can contain multiple URLs in the same format as `REDLOCK_NODES`, separated by
+/// whitespace or by a comma that precedes a scheme.
 ///
-/// The compiler infers `Kind`. It only keeps the implementations for strings and for iterators from
-/// overlapping.
+/// The `Kind` parameter is inferred by the compiler. It only exists to keep the string and iterator
+/// implementations from overlapping.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is neither a URL nor a list of URLs",
     note = "pass a string, or an array, a `Vec` or an iterator of strings"
@@ -96,7 +101,7 @@ fn add_postgres(builder: RedlockBuilder, url: &str) -> Result<RedlockBuilder, Er
 
 #[cfg(not(feature = "postgres"))]
 fn add_postgres(_: RedlockBuilder, _: &str) -> Result<RedlockBuilder, Error> {
-    Err(ConfigError::new("a PostgreSQL URL needs the feature `postgres`: enable it").into())
+    Err(ConfigError::new("PostgreSQL URLs require the `postgres` feature").into())
 }
 
 #[cfg(feature = "mysql")]
@@ -107,7 +112,7 @@ fn add_mysql(builder: RedlockBuilder, url: &str) -> Result<RedlockBuilder, Error
 
 #[cfg(not(feature = "mysql"))]
 fn add_mysql(_: RedlockBuilder, _: &str) -> Result<RedlockBuilder, Error> {
-    Err(ConfigError::new("a MySQL URL needs the feature `mysql`: enable it").into())
+    Err(ConfigError::new("MySQL URLs require the `mysql` feature").into())
 }
 
 #[cfg(feature = "kubernetes")]
@@ -119,8 +124,8 @@ fn add_kubernetes(builder: RedlockBuilder, url: &str) -> Result<RedlockBuilder, 
 #[cfg(not(feature = "kubernetes"))]
 fn add_kubernetes(_: RedlockBuilder, _: &str) -> Result<RedlockBuilder, Error> {
     let message =
-        "a Kubernetes URL needs the feature `kubernetes-tls-ring` or `kubernetes-tls-aws-lc`";
-    Err(ConfigError::new(format!("{message}: enable one")).into())
+        "Kubernetes URLs require the `kubernetes-tls-ring` or `kubernetes-tls-aws-lc` feature";
+    Err(ConfigError::new(message).into())
 }
 
 #[cfg(any(feature = "fred", feature = "redis-rs"))]
@@ -131,7 +136,8 @@ fn add_redis(builder: RedlockBuilder, url: &str, index: usize) -> Result<Redlock
     use redlock_redis_rs::RedisNode as Node;
 
     let node = Node::from_url(url);
-    // A program for `fred` must keep working if another crate enables `redis-rs`, but not its TLS.
+    // An application that uses `fred` must keep working if another crate enables `redis-rs` without
+    // TLS support.
     #[cfg(all(feature = "fred", feature = "redis-rs"))]
     if node.is_err()
         && let Ok(node) = redlock_fred::FredNode::from_url(url)
@@ -144,7 +150,7 @@ fn add_redis(builder: RedlockBuilder, url: &str, index: usize) -> Result<Redlock
 #[cfg(not(any(feature = "fred", feature = "redis-rs")))]
 fn add_redis(_: RedlockBuilder, _: &str, index: usize) -> Result<RedlockBuilder, Error> {
     let number = index + 1;
-    let message = format!("node {number}: a Redis URL needs the feature `redis-rs`: enable it");
+    let message = format!("node {number}: Redis URLs require the `redis-rs` feature");
     Err(ConfigError::new(message).into())
 }
 

@@ -43,7 +43,7 @@ fn blocking_calls_in_a_destructor_of_an_ending_thread_work_or_return_an_error() 
     let both: Vec<_> = receiver.try_iter().collect();
     let refused = both.iter().filter(|results| {
         results.iter().all(
-            |results| matches!(results, Err(Error::CannotBlock(why)) if why.contains("ending")),
+            |results| matches!(results, Err(Error::CannotBlock(why)) if why.contains("exiting")),
         )
     });
     assert_eq!(refused.count(), 1, "{both:?}");

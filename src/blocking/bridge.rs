@@ -1,4 +1,4 @@
-//! Waits for the async API on threads that have no runtime.
+//! Drives the async API from threads that have no runtime.
 
 use std::{
     mem, process,
@@ -12,8 +12,8 @@ use std::{
 use redlock_core::{Error, Redlock, RedlockBuilder, RuntimeThread};
 use tokio::runtime::Handle;
 
-/// A redlock, and the background thread that runs its connections, timers and renewals. Dropping
-/// it waits a little for pending releases.
+/// An async client, plus the background thread that runs its connections, timers and renewals.
+/// Dropping it blocks briefly while pending releases complete.
 #[derive(Debug)]
 #[expect(
     unnameable_types,
@@ -32,9 +32,7 @@ impl Bridge {
         let thread = RuntimeThread::default();
         let redlock = builder.default_runtime(thread.clone()).build()?;
         let runtime = thread.handle().map_err(|error| {
-            Error::CannotBlock(format!(
-                "the background thread could not be started: {error}"
-            ))
+            Error::CannotBlock(format!("failed to start the background thread: {error}"))
         })?;
         Ok(Self {
             redlock,
@@ -46,29 +44,28 @@ impl Bridge {
     /// Polls `work` on the current thread until it is ready. The background thread drives its
     /// connections and timers.
     pub(super) fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        let refusal = |place| Error::CannotBlock(format!("a blocking call was made {place}"));
+        let refusal = |place| Error::CannotBlock(format!("cannot block {place}"));
         if self.is_forked() {
             // Dropping `work` could release locks that belong to the parent process.
             mem::forget(work);
             return Err(refusal(
-                "in a forked process: create the redlock after the fork",
+                "in a forked process: create a new `Redlock` after the fork",
             ));
         }
         match Handle::try_current() {
             Ok(_) => Err(refusal(
-                "on a thread of an async runtime: use the async API there",
+                "inside an async runtime: use the async API instead",
             )),
-            // `block_on` would panic. A panic in a destructor of a thread-local value aborts the
-            // process.
+            // `block_on` would panic, and a panic in a thread-local destructor aborts the process.
             Err(error) if error.is_thread_local_destroyed() => {
-                Err(refusal("by a destructor of a thread that is ending"))
+                Err(refusal("in a destructor while the thread is exiting"))
             }
             Err(_) => Ok(self.runtime.block_on(work)),
         }
     }
 
-    /// Runs `work` on the background thread, and waits for it at most for [`DROP_TIMEOUT`]. If this
-    /// thread must not wait, `work` is dropped instead.
+    /// Runs `work` on the background thread and waits up to [`DROP_TIMEOUT`] for it. If this thread
+    /// isn't allowed to block, `work` is dropped instead.
     ///
     /// This never panics, so it can be used while a panic unwinds.
     pub(super) fn wait_at_most(&self, work: impl Future<Output = ()> + Send + 'static) {
@@ -111,8 +108,8 @@ fn is_inside_runtime() -> bool {
     Handle::try_current().is_ok()
 }
 
-/// How long a destructor waits for releases. Healthy nodes answer much sooner, and failing nodes
-/// must not delay the program's exit for long.
+/// How long a destructor waits for releases. Healthy nodes respond much sooner, and failing nodes
+/// must not hold up process exit for long.
 const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

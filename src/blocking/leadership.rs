@@ -9,8 +9,9 @@ use tokio::time::timeout;
 use super::{Lock, LossSignal, Redlock, bridge::Bridge};
 
 impl Redlock {
-    /// An election in which one of the participating processes becomes the leader:
-    /// [`Redlock::leader`](crate::Redlock::leader).
+    /// Creates an election in which one of the candidate processes becomes the leader.
+    ///
+    /// See the async [`Redlock::leader`](crate::Redlock::leader) for details.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -18,7 +19,7 @@ impl Redlock {
     /// # fn example(redlock: redlocks::blocking::Redlock) -> Result<(), redlocks::Error> {
     /// let leadership = redlock.leader("scheduler").spawn()?;
     /// loop {
-    ///     // Asks before each step, because nothing else stops this thread.
+    ///     // Check before each step, because losing leadership doesn't interrupt this thread.
     ///     if let Some(term) = leadership.term() {
     ///         schedule(term.fence());
     ///     }
@@ -34,17 +35,21 @@ impl Redlock {
     }
 }
 
-/// The settings of an election: [`Election`](crate::recipes::Election).
+/// A leader election and its settings.
+///
+/// See the async [`Election`](crate::recipes::Election) for details.
 #[derive(Clone, Debug)]
-#[must_use = "this does not take part in the election until it is spawned"]
+#[must_use = "an election does nothing until you call `spawn`"]
 pub struct Election {
     election: redlock_core::Election,
     bridge: Arc<Bridge>,
 }
 
 impl Election {
-    /// Changes the settings of the lock:
-    /// [`Election::configure_lock`](crate::recipes::Election::configure_lock).
+    /// Configures the underlying lock.
+    ///
+    /// See the async [`Election::configure_lock`](crate::recipes::Election::configure_lock) for
+    /// details.
     pub fn configure_lock(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         self.election = self
             .election
@@ -52,19 +57,23 @@ impl Election {
         self
     }
 
-    /// Ends a term without progress:
-    /// [`Election::progress_timeout`](crate::recipes::Election::progress_timeout).
+    /// Sets how long the leader can go without reporting progress before it loses its term.
+    ///
+    /// See the async [`Election::progress_timeout`](crate::recipes::Election::progress_timeout) for
+    /// details.
     pub fn progress_timeout(mut self, timeout: Duration) -> Self {
         self.election = self.election.progress_timeout(timeout);
         self
     }
 
-    /// Takes part in the election on the background thread:
-    /// [`Election::spawn`](crate::recipes::Election::spawn).
+    /// Starts campaigning on the background thread.
+    ///
+    /// See the async [`Election::spawn`](crate::recipes::Election::spawn) for details.
     ///
     /// # Errors
     ///
-    /// A [refusal to wait](super#refusals-to-wait).
+    /// Returns [`Error::CannotBlock`] if
+    /// [blocking isn't allowed](super#where-blocking-is-not-allowed).
     pub fn spawn(&self) -> Result<Leadership, Error> {
         let inner = Inner {
             leadership: self.bridge.wait(async { self.election.spawn() })?,
@@ -74,13 +83,16 @@ impl Election {
     }
 }
 
-/// A handle to an election that runs on the background thread. Nothing stops your work when a term
-/// ends, so follow the rules of the async [`Leadership`](crate::recipes::Leadership).
+/// A handle to an election running on the background thread.
 ///
-/// Dropping the handle leaves the election, and waits up to one second for the release.
+/// Your work isn't interrupted when a term ends, so follow the rules described on the async
+/// [`Leadership`](crate::recipes::Leadership).
+///
+/// Dropping the handle withdraws from the election and blocks for up to one second while the lock
+/// is released.
 #[derive(derive_more::Debug)]
 #[debug("{:?}", _0.leadership)]
-#[must_use = "dropping the handle leaves the election, and ends its term at once"]
+#[must_use = "dropping the handle withdraws from the election and ends its term immediately"]
 pub struct Leadership(ScopeGuard<Inner, fn(Inner)>);
 
 struct Inner {
@@ -89,27 +101,29 @@ struct Inner {
 }
 
 impl Leadership {
-    /// The current term, if this process leads. This sends no request.
+    /// Returns the current term if this process is the leader. This doesn't contact the nodes.
     #[must_use]
     pub fn term(&self) -> Option<Term> {
         self.0.leadership.term().map(|term| self.wrap(term))
     }
 
-    /// Waits until this process leads, at most for `limit`. Returns `None` if it does not lead by
-    /// then. It still takes part in the election.
+    /// Blocks for up to `limit` until this process becomes the leader.
+    ///
+    /// Returns `None` if it hasn't been elected by then, in which case it remains a candidate.
     ///
     /// # Errors
     ///
-    /// Any error from [`Leadership::elected`](crate::recipes::Leadership::elected), and a [refusal
-    /// to wait](super#refusals-to-wait).
+    /// Returns the same errors as [`Leadership::elected`](crate::recipes::Leadership::elected), or
+    /// [`Error::CannotBlock`] if [blocking isn't allowed](super#where-blocking-is-not-allowed).
     pub fn elected(&self, limit: Duration) -> Result<Option<Term>, Error> {
         let elected = async { timeout(limit, self.0.leadership.elected()).await.ok() };
         let term = self.0.bridge.wait(elected)?.transpose()?;
         Ok(term.map(|term| self.wrap(term)))
     }
 
-    /// Ends this term, if it is still the current one. This does not wait:
-    /// [`Leadership::step_down`](crate::recipes::Leadership::step_down).
+    /// Steps down if `term` is still the current term. This doesn't block.
+    ///
+    /// See the async [`Leadership::step_down`](crate::recipes::Leadership::step_down) for details.
     pub fn step_down(&self, term: &Term) {
         // After a fork, the election belongs to the parent process.
         if !self.0.bridge.is_forked() {
@@ -117,12 +131,15 @@ impl Leadership {
         }
     }
 
-    /// Leaves the election, and waits for the release:
-    /// [`Leadership::resign`](crate::recipes::Leadership::resign).
+    /// Withdraws from the election and blocks while the lock is released.
+    ///
+    /// See the async [`Leadership::resign`](crate::recipes::Leadership::resign) for details.
     ///
     /// # Errors
     ///
-    /// A [refusal to wait](super#refusals-to-wait). The lock is then released in the background.
+    /// Returns [`Error::CannotBlock`] if
+    /// [blocking isn't allowed](super#where-blocking-is-not-allowed). In that case, the lock is
+    /// released in the background.
     pub fn resign(self) -> Result<(), Error> {
         let Inner { leadership, bridge } = ScopeGuard::into_inner(self.0);
         bridge.wait(leadership.resign())
@@ -143,8 +160,9 @@ fn resign_on_drop(Inner { leadership, bridge }: Inner) {
     }
 }
 
-/// One period of leadership. It dereferences to the async [`Term`](crate::recipes::Term) for the
-/// methods that never wait.
+/// A single term of leadership.
+///
+/// This type dereferences to the async [`Term`](crate::recipes::Term) for its non-blocking methods.
 #[derive(Clone, Debug, derive_more::Deref)]
 pub struct Term {
     #[deref]
@@ -153,7 +171,7 @@ pub struct Term {
 }
 
 impl Term {
-    /// A signal with which threads can detect the end of the term.
+    /// Returns a handle that lets other threads detect when the term ends.
     #[must_use]
     pub fn loss_signal(&self) -> LossSignal {
         LossSignal::new(self.term.loss_signal(), &self.bridge)

@@ -23,12 +23,14 @@ pub use recipes::{Once, RwLock, Semaphore};
 pub use redlock::Redlock;
 pub use reentrant::{Reentrant, ReentrantGuard};
 
-/// Connects to one or several independent servers, with the default settings:
-/// [`open`](crate::open).
+/// Creates a blocking [`Redlock`] with the default settings for one or more independent servers.
+///
+/// See [`redlocks::open`](crate::open()) for details.
 ///
 /// # Errors
 ///
-/// Any error from the async function, and [`Error::CannotBlock`](crate::Error::CannotBlock).
+/// Returns the same errors as that function, or [`Error::CannotBlock`](crate::Error::CannotBlock)
+/// if the background thread can't be started.
 #[cfg(any(
     feature = "fred",
     feature = "kubernetes",

@@ -1,8 +1,8 @@
-//! The kind of store that the scheme of a URL selects: [`StoreKind`].
+//! Maps URL schemes to backends.
 
 use redlock_core::ConfigError;
 
-/// A kind of store that has URLs. Public only for the `redlock` command.
+/// A backend that can be selected by URL. Public only for the CLI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum StoreKind {
@@ -12,17 +12,17 @@ pub enum StoreKind {
     Postgres,
     /// MySQL or MariaDB.
     MySql,
-    /// The Leases of Kubernetes.
+    /// Kubernetes Leases.
     Kubernetes,
 }
 
 impl StoreKind {
-    /// Returns the kind of store for a URL, even if its feature is not enabled.
+    /// Returns the backend for a URL, even if its Cargo feature is disabled.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] if the scheme is unknown. The message lists the schemes of this build. It
-    /// does not show the wrong one, which could be a part of a password.
+    /// Returns [`ConfigError`] if the scheme is unknown. The message lists the schemes this build
+    /// supports, but omits the unknown one because it could be part of a password.
     pub fn of(url: &str) -> Result<Self, ConfigError> {
         let (scheme, _) = url.split_once("://").unwrap_or_default();
         match scheme {
@@ -31,7 +31,7 @@ impl StoreKind {
             "kubernetes" => Ok(Self::Kubernetes),
             _ if is_redis(&scheme.to_ascii_lowercase()) => Ok(Self::Redis),
             _ => Err(ConfigError::new(format!(
-                "the URL has no known scheme: begin it with {}",
+                "missing or unknown URL scheme: expected {}",
                 enabled_schemes()
             ))),
         }
@@ -46,7 +46,7 @@ fn is_redis(scheme: &str) -> bool {
     }
 }
 
-/// Lists the schemes that [`open`](crate::open) accepts, without their synonyms.
+/// Lists the schemes that [`open`](crate::open) accepts, excluding aliases.
 fn enabled_schemes() -> String {
     let has_redis = cfg!(any(feature = "redis-rs", feature = "fred"));
     let has_tls = cfg!(any(

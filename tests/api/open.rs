@@ -57,7 +57,7 @@ fn a_mistyped_scheme_gets_a_list_of_the_known_ones() {
         "secret",
     ] {
         let error = redlocks::open(["redis://a", url]).unwrap_err().to_string();
-        let start = "node 2: the URL has no known scheme: begin it with redis://, rediss://, ";
+        let start = "node 2: missing or unknown URL scheme: expected redis://, rediss://, ";
         assert!(error.starts_with(start), "{error}");
         assert!(
             error.ends_with(", postgres://, mysql:// or kubernetes://"),

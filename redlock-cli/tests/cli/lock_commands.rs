@@ -276,7 +276,7 @@ fn invalid_arguments_are_usage_errors() {
                 "--node",
                 "redis://h",
             ],
-            "given twice",
+            "duplicate node",
         ),
     ] {
         let output = cli.run(args);

@@ -16,11 +16,11 @@ pub(crate) struct Client {
     pub(super) locks: Arc<HeldLocks>,
     pub(crate) queues: Arc<TaskQueues>,
     pub(crate) recipes: SharedState,
-    /// The checked form of the default settings, which most locks use unchanged.
+    /// The default settings, validated up front because most locks use them unchanged.
     pub(super) defaults: ValidSettings,
     /// The default owner label for tokens.
     pub(crate) owner: Option<Owner>,
-    /// The nodes add this to all names.
+    /// The prefix that the nodes prepend to every name.
     pub(super) key_prefix: Arc<str>,
 }
 
@@ -46,7 +46,7 @@ impl Client {
         .await
     }
 
-    /// Checks the settings of one lock, before anything is sent.
+    /// Validates a lock's settings before any request is sent.
     pub(super) fn check_settings(&self, lock: LockSettings) -> Result<ValidSettings, ConfigError> {
         if lock == self.settings().lock {
             return Ok(self.defaults);
@@ -54,7 +54,7 @@ impl Client {
         self.settings().check(lock)
     }
 
-    /// Checks that all nodes support what the lock needs.
+    /// Checks that every node has the capabilities the lock requires.
     pub(super) fn check_support(
         &self,
         resources: &ResourceSet,
@@ -67,13 +67,10 @@ impl Client {
         };
         let is_multi = resources.only().is_none();
         let problem = if is_multi && let Some(node) = without(Capability::MultiLock) {
-            format!(
-                "{} cannot lock several resources together: the node does not support it",
-                node.label()
-            )
+            format!("{} does not support multi-resource locks", node.label())
         } else if is_multi && settings.fencing {
             format!(
-                "a lock on {} resources cannot have a fencing token: lock them one by one, or \
+                "a lock on {} resources cannot have a fencing token: lock them individually or \
                  without fencing",
                 resources.len()
             )

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{events::ExtendSource, fanout::LockId, outcome::Error, rules::HeldLock, types::Lease};
 
-/// Takes over the lock of a lease by extending it.
+/// Takes over the lock identified by `lease` by extending it.
 ///
 /// # Cancel safety
 ///

@@ -16,7 +16,7 @@ pub(crate) struct FenceCache(Mutex<HashMap<Resource, KnownFence>>);
 pub(crate) struct KnownFence {
     /// The largest counter that a node has reported.
     pub(crate) highest_seen: Fence,
-    /// The largest fence of a lock that this process has held.
+    /// The highest fencing token issued to this process.
     pub(crate) last_issued: Fence,
 }
 

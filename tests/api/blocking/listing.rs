@@ -214,7 +214,7 @@ fn a_listing_ends_with_an_error_inside_an_async_runtime() {
         ));
         assert_eq!(
             error.to_string(),
-            "a blocking call was made on a thread of an async runtime: use the async API there"
+            "cannot block inside an async runtime: use the async API instead"
         );
     });
     assert!(listing.next().is_none());

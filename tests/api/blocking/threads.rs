@@ -132,7 +132,7 @@ fn blocking_calls_inside_an_async_runtime_return_an_error() {
     let lock = redlock.options("r");
     let refused = |error: Error| {
         assert!(matches!(error, Error::CannotBlock(_)), "{error}");
-        assert!(error.to_string().ends_with("use the async API there"));
+        assert!(error.to_string().ends_with("use the async API instead"));
     };
     let mut guards: Vec<_> = (0..4)
         .map(|number| redlock.lock(format!("{number}")).unwrap())

@@ -383,7 +383,7 @@ async fn invalid_resources_are_rejected_before_any_request() {
     nodes.memory(1).disable(Capability::MultiLock);
     let unsupported = error(redlock.lock_all(["a", "b"])).await;
     assert!(
-        unsupported.starts_with("b cannot lock several resources together"),
+        unsupported.starts_with("b does not support multi-resource locks"),
         "{unsupported}"
     );
     assert_eq!(
@@ -435,7 +435,7 @@ async fn the_error_names_the_node_without_support() {
     assert!(
         error
             .to_string()
-            .starts_with("plain cannot lock several resources together"),
+            .starts_with("plain does not support multi-resource locks"),
         "{error}"
     );
 }

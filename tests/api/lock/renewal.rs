@@ -434,14 +434,14 @@ fn contradictory_settings_are_rejected_with_both_values() {
     );
     assert_eq!(
         refused(builder().max_hold(999 * MS).build()),
-        "the maximum hold time 999ms is below the ttl 1s"
+        "the maximum hold time (999ms) must be at least the TTL (1s)"
     );
     let refused = refused(builder().grace(Duration::MAX).build());
     assert!(
-        refused.starts_with("the ttl 1s plus the grace "),
+        refused.starts_with("the TTL (1s) plus the grace period "),
         "{refused}"
     );
-    assert!(refused.contains(" is above the maximum of "), "{refused}");
+    assert!(refused.contains(" must not exceed "), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -451,7 +451,7 @@ async fn a_minimum_hold_time_above_the_ttl_is_rejected_before_any_request() {
     let error = lock.clone().await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "the minimum hold time 1.001s is above the ttl 1s"
+        "the minimum hold time (1.001s) must not exceed the TTL (1s)"
     );
     assert_eq!(nodes.memory(0).calls().acquire, 0);
 }

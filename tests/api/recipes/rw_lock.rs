@@ -167,7 +167,7 @@ async fn writing_needs_nodes_that_lock_several_resources() {
     assert!(
         error
             .to_string()
-            .contains("cannot lock several resources together"),
+            .contains("does not support multi-resource locks"),
         "{error}"
     );
     let error = process(&nodes, "a").rw_lock("").read().await.unwrap_err();
