@@ -30,5 +30,9 @@ fn a_thread_that_cannot_start_is_one_warning_and_a_later_lock_starts_it() {
         let _last = redlock.lock("d").await.unwrap();
         assert_eq!(our_threads(), 1);
     });
-    assert_eq!(count(&warnings, "cannot start a thread"), 1, "{warnings:?}");
+    assert_eq!(
+        count(&warnings, "cannot start the background thread"),
+        1,
+        "{warnings:?}"
+    );
 }

@@ -15,10 +15,10 @@ use crate::{
     types::{Holder, Moment},
 };
 
-/// How long an acquisition waits before each report to observers.
+/// The interval at which a waiting acquisition is reported to observers.
 const LONG_WAIT: Duration = Duration::from_secs(30);
 
-/// What the long waits of this process for one lock have in common.
+/// State shared by this process's long-waiting acquisitions of the same lock.
 #[derive(Default)]
 struct LongWaits {
     has_warned: AtomicBool,
@@ -26,18 +26,18 @@ struct LongWaits {
 }
 
 impl Acquisition {
-    /// Runs beside a wait, and starts to report it after [`LONG_WAIT`].
+    /// Runs concurrently with a wait and starts reporting it after [`LONG_WAIT`].
     pub(super) async fn report_if_long(&self) -> Infallible {
         if !self.spec.trace.is_on() && !self.may_warn() {
             return pending().await;
         }
         self.sleep(LONG_WAIT).await;
-        // Boxed, so that a waiter needs less memory until then.
+        // Boxed so that short waits don't pay for this future's memory.
         self.report_long_wait().boxed().await
     }
 
-    /// Regularly reports a long wait and the holder of the lock to observers. Of the acquisitions
-    /// of this process that wait together, only one warns, and only once.
+    /// Periodically reports the wait and the lock's current holder to observers. Acquisitions in
+    /// this process that wait for the same lock emit at most one warning between them.
     async fn report_long_wait(&self) -> Infallible {
         let nodes = self.nodes();
         let resources = &self.spec.resources;
@@ -65,7 +65,7 @@ impl Acquisition {
         self.spec.expected_hold < Duration::MAX && self.nodes().observers.want_warnings()
     }
 
-    /// Reads the holder, unless another acquisition has just done so.
+    /// Looks up the holder, reusing the result if another acquisition has just done so.
     async fn recent_holder(&self, shared: &LongWaits) -> Option<Holder> {
         let (read_again_at, holder) = &mut *shared.holder.lock().await;
         if *read_again_at <= self.nodes().now() {
@@ -75,7 +75,7 @@ impl Acquisition {
         holder.clone()
     }
 
-    /// The holder of the first resource that has one.
+    /// Returns the holder of the first resource that is held.
     async fn find_holder(&self) -> Option<Holder> {
         for resource in &self.spec.resources {
             if let Some(holder) = self.inspect(resource).await.ok()?.holder {

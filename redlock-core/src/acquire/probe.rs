@@ -1,4 +1,4 @@
-//! Predicts the result of an attempt from a read, which takes no lock.
+//! Predicts an attempt's outcome by reading the keys, without taking the lock.
 
 use std::sync::Arc;
 
@@ -9,16 +9,16 @@ use crate::{
     types::{KeyState, NodeResponse, Resource, ResourceSet, Vote},
 };
 
-/// The keys of some resources on a majority of the nodes.
+/// A snapshot of some resources' keys, read from a quorum of nodes.
 pub(crate) struct Probe {
     resources: ResourceSet,
-    /// The index of each node, and its keys in the order of `resources`. Empty if too few nodes have
-    /// answered.
+    /// Each responding node's index and keys, in the same order as `resources`. Empty if there was
+    /// no quorum.
     answers: Vec<(usize, Vec<KeyState>)>,
 }
 
 impl Probe {
-    /// Reads these resources with one request to each node.
+    /// Reads `resources` using one request per node.
     pub(super) async fn send(
         nodes: &Arc<Nodes>,
         resources: ResourceSet,
@@ -31,13 +31,13 @@ impl Probe {
         }
     }
 
-    /// Returns on how many nodes a resource is free. That is 0 if too few have answered, because
-    /// only an attempt shows why.
+    /// Returns the number of nodes on which `resource` is free. If the probe reached no quorum,
+    /// this returns 0 and leaves it to a real attempt to report the cause.
     ///
     /// # Errors
     ///
-    /// The refusal that an attempt would get, if the resource is taken on all nodes that have
-    /// answered.
+    /// If the resource is taken on every node that responded, returns the refusal that an attempt
+    /// would have received.
     pub(crate) fn free_nodes(&self, nodes: &Nodes, resource: &Resource) -> Result<usize, Error> {
         let position = self.resources.iter().position(|other| other == resource);
         let mut keys = self

@@ -1,5 +1,5 @@
-//! What connects the two queues: the state of this process at the nodes, which outlasts the task
-//! that has the local lock.
+//! The link between the two queues: this process's progress in the process queue, which outlives
+//! whichever task currently owns the local lock.
 
 use std::sync::{Arc, Mutex, atomic::AtomicBool};
 
@@ -15,42 +15,44 @@ use crate::{
     types::ResourceSet,
 };
 
-/// The state of this process for one lock. All tasks in its queue share it.
+/// Per-lock state shared by every task in the task queue.
 #[derive(Default)]
 pub(super) struct ProcessState {
     reason: Mutex<WaitReason>,
-    /// The ticket of this process in the queue on the nodes.
+    /// This process's ticket in the queue on the nodes.
     pub(super) ticket: Mutex<Option<Arc<StoredTicket>>>,
     pub(super) polls: Mutex<PollSchedule>,
-    /// Whether the wait is in a pause of its retry policy. The next task then starts anew, with the
-    /// shortest pause and all of its attempts. It still inherits the ticket.
+    /// Whether the wait is currently sleeping through a retry delay. If so, the next task starts
+    /// over with the shortest delay and a full retry budget, although it still inherits the ticket.
     pub(super) is_polling: AtomicBool,
 }
 
-/// Why the tasks in a queue do not have the lock.
+/// Why the queued tasks haven't acquired the lock yet.
 #[derive(Clone, Default)]
 pub(crate) enum WaitReason {
     /// The first attempt is still running.
     #[default]
     Unknown,
-    /// Others have got the lock, and no attempt has failed since.
+    /// The lock went to someone else, and no attempt has failed since.
     Others,
     /// The last attempt failed.
     Failed(Box<Error>),
 }
 
-/// The wait at the nodes, including a running attempt. If the first task gives up, the next one
-/// continues it. Otherwise, under overload, no task would be first for long enough to complete an
-/// attempt.
+/// A wait in the process queue, including any in-flight attempt, that the next task resumes if the
+/// first one gives up. Without this handoff, no task in an overloaded process would stay at the
+/// front long enough to complete an attempt.
 pub(super) struct InheritedWait {
-    /// The acquisition that has started the wait. Only one with the same settings can continue it.
+    /// The parameters that the wait started with. Only an acquisition with the same settings can
+    /// resume it.
     pub(super) spec: LockSpec,
     pub(super) retry: Retry,
     pub(super) future: BoxFuture<'static, Result<Guard, Error>>,
 }
 
 impl WaitReason {
-    /// The error for a task that gives up. A running attempt is not a failure of its nodes.
+    /// Builds the error for a task that gives up. Nodes aren't reported as failed just because an
+    /// attempt is still in flight.
     pub(crate) fn into_error(self, nodes: &Nodes, resources: &ResourceSet) -> Error {
         let report = |responses| {
             Box::new(Report::new(
@@ -81,7 +83,7 @@ impl ProcessState {
         locked(&self.reason).clone()
     }
 
-    /// The error of the last attempt, if too few nodes were available for it.
+    /// Returns the last attempt's error if it failed for lack of a quorum.
     pub(super) fn outage(&self) -> Option<Error> {
         let WaitReason::Failed(error) = self.reason() else {
             return None;
@@ -98,7 +100,7 @@ impl ProcessState {
         self.set_reason(WaitReason::Failed(Box::new(error.clone())));
     }
 
-    /// Records that the holder which the last attempt has found has released the lock.
+    /// Clears the holder seen by the last attempt, now that it has released the lock.
     pub(super) fn forget_holder(&self) {
         if let WaitReason::Failed(error) = &mut *locked(&self.reason)
             && let Error::Contended(report) = &mut **error
@@ -107,7 +109,7 @@ impl ProcessState {
         }
     }
 
-    /// Removes the ticket of this process from the nodes, if it has one.
+    /// Removes this process's ticket, if any, from the nodes.
     pub(super) fn leave(&self) {
         *locked(&self.polls) = PollSchedule::default();
         let ticket = locked(&self.ticket).take();

@@ -11,17 +11,18 @@ use crate::{
 pub(crate) struct LockSpec {
     pub(crate) resources: ResourceSet,
     pub(crate) settings: ValidSettings,
-    /// The caller's token, for a single attempt. If `None`, each attempt gets a random one.
+    /// A caller-supplied token, valid for a single attempt. If `None`, each attempt generates a
+    /// random token.
     pub(crate) token: Option<Token>,
-    /// The label of random tokens.
+    /// The owner label to embed in generated tokens.
     pub(crate) owner: Option<Owner>,
-    /// A long wait causes a warning once the holder has had the lock for this long.
+    /// How long the holder may keep the lock before a long wait triggers a warning.
     pub(crate) expected_hold: Duration,
     pub(crate) trace: AcquireTrace,
 }
 
 impl LockSpec {
-    /// Whether a guard that was acquired with one of the two has the settings of the other.
+    /// Returns `true` if both specs produce guards with the same settings and owner.
     pub(crate) fn has_settings_of(&self, other: &Self) -> bool {
         self.settings == other.settings && self.owner == other.owner
     }

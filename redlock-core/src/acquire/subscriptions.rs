@@ -14,22 +14,23 @@ use crate::{
     types::{Moment, Notification, ResourceSet},
 };
 
-/// The notifications of all nodes about one lock.
+/// Subscriptions to one lock's notifications across all nodes.
 ///
-/// The waiting task polls the subscriptions itself. A failed subscription is retried periodically.
-/// It can delay an acquire, but never makes it fail.
+/// The waiting task polls the subscriptions directly. Failed subscriptions are retried
+/// periodically, and can delay an acquisition but never cause it to fail.
 pub(crate) struct Subscriptions {
-    /// The events of all nodes, each with the index of its node.
+    /// The merged events from all nodes, tagged with the node's index.
     events: SelectAll<BoxStream<'static, (usize, SubscriptionEvent)>>,
     /// The nodes that have an active subscription for every resource of the lock.
     pub(super) connected: NodeSet,
-    /// The nodes that have not yet answered the first request to subscribe.
+    /// The nodes that haven't responded to the initial subscription request yet.
     pending: NodeSet,
-    /// How many nodes are enough to be notified of every release.
+    /// The number of subscribed nodes needed to hear about every release.
     enough: usize,
-    /// The ID of the ticket that this waiter has, or will take.
+    /// The ID of this process's current or future ticket.
     pub(super) ticket_id: Option<u32>,
-    /// The time of the last subscription or notification. A throttle interval may have begun then.
+    /// When the last subscription or notification arrived, which may have started a throttle
+    /// interval.
     pub(super) heard_at: Moment,
     nodes: Arc<Nodes>,
 }
@@ -38,12 +39,12 @@ pub(crate) enum SubscriptionEvent {
     Notification(Notification),
     /// The subscription is active. Notifications sent before this event may have been missed.
     Connected,
-    /// The subscription has failed or ended. Notifications are missed until it reconnects.
+    /// The subscription failed or was closed. Notifications are missed until it reconnects.
     Disconnected,
 }
 
 impl Subscriptions {
-    /// Subscribes when it is first polled.
+    /// Creates the subscriptions. Nothing is sent until they are first polled.
     pub(crate) fn new(nodes: &Arc<Nodes>, resources: &ResourceSet, ticket_id: Option<u32>) -> Self {
         let can_notify = |index: &usize| nodes[*index].info().supports(Capability::Notifications);
         let pending: NodeSet = (0..nodes.count()).filter(can_notify).collect();
@@ -67,12 +68,12 @@ impl Subscriptions {
         }
     }
 
-    /// Whether every majority contains a node that is subscribed.
+    /// Returns `true` if every possible quorum includes a subscribed node.
     pub(super) fn are_sufficient(&self) -> bool {
         self.connected.len() >= self.enough
     }
 
-    /// Waits until enough nodes are subscribed, all nodes have answered, or `until` has passed.
+    /// Waits until enough nodes are subscribed, every node has responded, or `until` is reached.
     pub(super) async fn connect(&mut self, until: Moment) {
         let mut time_limit = self.nodes.timer(until).fuse();
         while !self.are_sufficient() && !self.pending.is_empty() {
@@ -83,11 +84,11 @@ impl Subscriptions {
         }
     }
 
-    /// Waits for the next event, and returns it with the index of its node.
+    /// Waits for the next event and returns it along with the node's index.
     ///
     /// # Cancel safety
     ///
-    /// No event is lost.
+    /// This method is cancel safe. Dropping the future never loses an event.
     pub(crate) async fn next(&mut self) -> (usize, SubscriptionEvent) {
         let Some((node, event)) = self.events.next().await else {
             return pending().await;
@@ -108,7 +109,7 @@ impl Subscriptions {
 
     /// Discards the buffered notifications, which the next attempt makes obsolete.
     pub(super) fn discard(&mut self) {
-        // Limited, because a faulty node may never stop sending.
+        // Bound the loop, since a faulty node might never stop sending.
         for _ in 0..MAX_DISCARDED {
             if self.next().now_or_never().is_none() {
                 return;
@@ -117,20 +118,20 @@ impl Subscriptions {
     }
 }
 
-/// The subscription to one node. It is renewed whenever a connection has ended.
+/// A subscription to a single node that resubscribes whenever its connection closes.
 struct NodeSubscription {
     nodes: Arc<Nodes>,
     index: usize,
     resources: ResourceSet,
     ticket_id: Option<u32>,
-    /// The number of connections in a row that have failed, or ended soon.
+    /// The number of consecutive connections that failed or were short-lived.
     failures: u32,
-    /// When the last connection began. `None` if it failed.
+    /// When the last connection was established, or `None` if connecting failed.
     connected_at: Option<Moment>,
 }
 
 impl NodeSubscription {
-    /// The events of one node, each with its index.
+    /// Returns a stream of one node's events, tagged with its index.
     fn events(
         nodes: &Arc<Nodes>,
         index: usize,
@@ -155,8 +156,8 @@ impl NodeSubscription {
             .boxed()
     }
 
-    /// Subscribes, after a pause unless this is the first time. Returns the events until the
-    /// connection ends.
+    /// Subscribes, backing off first if this is a reconnect. The returned stream yields events
+    /// until the connection closes.
     async fn next_connection(&mut self) -> BoxStream<'static, SubscriptionEvent> {
         let is_first = self.failures == 0;
         if let Some(connected_at) = self.connected_at.take()
@@ -179,7 +180,7 @@ impl NodeSubscription {
             }
             Err(error) => {
                 if error.kind().is_permanent() {
-                    // An operator has to fix this, so use the longest pause.
+                    // This needs an operator's attention, so skip to the maximum backoff.
                     self.nodes.warn_if_silent(self.index, Some(error));
                     self.failures = MANY_FAILURES;
                 }
@@ -190,7 +191,7 @@ impl NodeSubscription {
         events
     }
 
-    /// Waits until it is time to subscribe again.
+    /// Waits before resubscribing, using exponential backoff with jitter.
     async fn pause(&self) {
         let doublings = self.failures.saturating_sub(1).min(16);
         let longest = MIN_PAUSE.saturating_mul(1 << doublings).min(MAX_PAUSE);
@@ -200,7 +201,8 @@ impl NodeSubscription {
     }
 }
 
-/// The events of a new connection, until the notifications of one resource end.
+/// Merges a new connection's notifications into one event stream, which disconnects as soon as any
+/// resource's stream ends.
 fn until_disconnected(
     notifications: Vec<BoxStream<'static, Notification>>,
 ) -> BoxStream<'static, SubscriptionEvent> {
@@ -222,14 +224,13 @@ fn until_disconnected(
         .boxed()
 }
 
-/// A failure count that is high enough to select the longest retry pause.
+/// A failure count high enough to select the maximum backoff.
 const MANY_FAILURES: u32 = 16;
 
 /// A subscription that lasts this long resets the failure count.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// The most events that one call of `discard` skips. The buffers of the nodes usually contain far
-/// fewer.
+/// The maximum number of events that `discard` skips at a time. Nodes usually buffer far fewer.
 const MAX_DISCARDED: usize = 1024;
 
 const MIN_PAUSE: Duration = Duration::from_millis(20);

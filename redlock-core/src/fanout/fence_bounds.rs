@@ -20,7 +20,7 @@ pub(super) fn check_counter(
     if let (Operation::RaiseFence(fence), Vote::Granted { .. }) = (operation, reply.vote)
         && counter < fence
     {
-        let reason = format!("the fencing token {fence} is days ahead of the clock of this node");
+        let reason = format!("the fencing token {fence} is days ahead of this node's clock");
         return Err(error(reason));
     }
     check_fence(counter).map_err(|reason| error(reason.to_string()))?;
@@ -33,7 +33,7 @@ pub(super) fn check_counter(
 /// clock. Without this check, one faulty node or client could push the counters to their maximum.
 #[expect(
     clippy::disallowed_methods,
-    reason = "counters follow the calendar, not the clock of the runtime"
+    reason = "counters follow Unix time, not the runtime's clock"
 )]
 pub(crate) fn check_fence(fence: Fence) -> Result<(), ConfigError> {
     let now = SystemTime::now()
@@ -45,10 +45,10 @@ pub(crate) fn check_fence(fence: Fence) -> Result<(), ConfigError> {
     }
     let days = ahead.as_secs() / (24 * 3600);
     Err(ConfigError::new(format!(
-        "the fencing token {fence} is {days} days ahead of the clock of this machine"
+        "the fencing token {fence} is {days} days ahead of this machine's clock"
     )))
 }
 
-/// A counter can be one day ahead of the clock of its node, because nodes accept such fences from
-/// clients. The second day allows for a difference between that clock and the local one.
+/// Nodes accept fencing tokens from clients that put a counter up to one day ahead of the node's
+/// clock. The second day allows for clock skew between the node and this machine.
 const MAX_FENCE_AHEAD: Duration = Duration::from_secs(2 * 24 * 3600);

@@ -1,4 +1,4 @@
-//! Reports once that a node keeps failing, and once that it is back.
+//! Tracks node health so that each sustained outage and each recovery is reported once.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -10,23 +10,23 @@ use crate::{
     types::{Delivery, FailureKind, Moment},
 };
 
-/// The recent failures of one node. They decide only what is reported.
+/// A node's recent failures. These are only used for reporting and never affect locking.
 #[derive(Default)]
 pub(super) struct Health {
-    /// For each kind of request that has not worked again, when it began to fail.
+    /// When each kind of request that is currently failing first failed.
     failing_since: BTreeMap<Purpose, Moment>,
     last_failure: Moment,
-    /// The latest error of these failures, unless only timeouts have followed one that says more.
+    /// The most recent error, except that a timeout never replaces a more informative one.
     cause: Option<NodeError>,
     is_reported: bool,
     next_report_at: Moment,
 }
 
-/// What a request is for, as far as that matters for the health of a node.
+/// Classifies requests for health tracking.
 ///
-/// An answer shows that requests of its own kind work, and those of the earlier kinds. It says
-/// nothing about later kinds: a node whose writes hang still answers reads, and one that is out of
-/// memory still renews locks.
+/// A response shows that its own kind of request works, along with every kind listed before it, but
+/// says nothing about later kinds. For example, a node with stalled writes still serves reads, and
+/// a node that is out of memory still renews locks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Purpose {
     Read,
@@ -42,7 +42,8 @@ impl Purpose {
         }
     }
 
-    /// The kind of request that must work again, after one of this kind has failed with `error`.
+    /// Returns the kind of request that must succeed to show that the node has recovered from
+    /// `error`.
     fn affected_by(self, error: &NodeError) -> Self {
         match error.kind() {
             FailureKind::Unreachable | FailureKind::Closed => Self::Read,
@@ -53,7 +54,7 @@ impl Purpose {
 }
 
 impl Health {
-    /// The start of the failures that an answer to such a request would end.
+    /// Returns the start of the earliest failure that a successful `purpose` request would clear.
     fn since(&self, purpose: Purpose) -> Option<Moment> {
         let failures = self.failing_since.range(..=purpose);
         failures.map(|(_, since)| *since).min()
@@ -61,7 +62,7 @@ impl Health {
 }
 
 impl Nodes {
-    /// Records the outcome of a request: its error, or `None` for an answer.
+    /// Records a request's outcome. `error` is `None` if the node responded normally.
     pub(super) fn record_health(&self, index: usize, purpose: Purpose, error: Option<&NodeError>) {
         match error {
             _ if !self.observers.want_warnings() => {}
@@ -70,10 +71,11 @@ impl Nodes {
         }
     }
 
-    /// Records that another client holds the lock.
+    /// Records that a node refused a request because another client holds the lock.
     ///
-    /// A node can find that out without a write, so a refusal does not show that writes work again.
-    /// But a follower gets no other answers, so it counts once the failures have stopped.
+    /// A node can refuse without writing anything, so this doesn't prove that writes have
+    /// recovered. However, refusals are all that a follower ever receives, so they count as a
+    /// recovery once the failures have stopped for [`QUIET_TIME`].
     pub(super) fn record_refusal(&self, index: usize, purpose: Purpose) {
         let is_in_doubt = |health: &Health| {
             health.is_reported && self.now().since(health.last_failure) < QUIET_TIME
@@ -136,10 +138,10 @@ impl Nodes {
     }
 }
 
-/// Shorter outages are ordinary stalls.
+/// Failures that last less than this are treated as routine stalls and aren't reported.
 const SHORTEST_OUTAGE: Duration = Duration::from_secs(3);
 
-/// After this time without a failure, a node that only refuses is back.
+/// How long a node must go without failures before a refusal counts as a recovery.
 const QUIET_TIME: Duration = Duration::from_secs(60);
 
 /// Keeps a flapping node from flooding the log.

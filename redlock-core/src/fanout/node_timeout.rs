@@ -1,20 +1,20 @@
-//! How long a node may take to answer: [`NodeTimeout`].
+//! The time limit for a node's response.
 
 use std::time::Duration;
 
 use crate::types::Ttl;
 
-/// The rule for the node timeout of each lock.
+/// Determines the node timeout for each lock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum NodeTimeout {
-    /// The user has set this time.
+    /// A timeout configured by the user.
     Fixed(Duration),
-    /// A quarter of the TTL, which leaves time to repeat a renewal twice, but at most this time.
+    /// A quarter of the TTL, capped at this duration. This leaves time to retry a renewal twice.
     AtMost(Duration),
 }
 
 impl NodeTimeout {
-    /// The node timeout for locks with this TTL.
+    /// Returns the node timeout for a lock with the given TTL.
     pub(crate) fn for_ttl(self, ttl: Ttl) -> Duration {
         match self {
             Self::Fixed(timeout) => timeout,
@@ -22,11 +22,11 @@ impl NodeTimeout {
         }
     }
 
-    /// How many default node timeouts fit into a TTL, at least.
+    /// The minimum ratio of the TTL to the default node timeout.
     pub(crate) const PER_TTL: u32 = 4;
 }
 
-/// Outlasts the stalls of an ordinary server.
+/// The default cap is long enough to ride out routine server stalls.
 impl Default for NodeTimeout {
     fn default() -> Self {
         Self::AtMost(Duration::from_secs(2))

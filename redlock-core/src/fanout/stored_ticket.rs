@@ -1,4 +1,4 @@
-//! The ticket of this process, as the nodes store it.
+//! Tracks which nodes store this process's queue ticket.
 
 use std::{
     mem,
@@ -16,16 +16,16 @@ use crate::{
     types::{NodeResponse, Resource, ResourceSet, Ticket, Ttl, Vote},
 };
 
-/// A ticket, and the nodes from which it must be removed when the process stops waiting.
+/// A ticket and the nodes it must be removed from when the process stops waiting.
 ///
-/// A removal must not overtake a request that stores the ticket. So a node counts only once such a
-/// request has ended, and a request that ends after [`leave`](Self::leave) is followed by a removal
-/// of its own.
+/// A removal must not overtake the request that stores the ticket. To ensure this, a node is only
+/// recorded once that request has finished, and a request that finishes after
+/// [`leave`](Self::leave) triggers its own removal.
 pub(crate) struct StoredTicket {
     nodes: Arc<Nodes>,
     resources: ResourceSet,
     pub(crate) ticket: Ticket,
-    /// For how long a failed removal is repeated.
+    /// How long to keep retrying a failed removal.
     retry_for: Duration,
     is_of_holder: bool,
     state: Mutex<State>,
@@ -55,15 +55,14 @@ impl StoredTicket {
         }
     }
 
-    /// Makes this the ticket of a holder, which claims each resource on its own. Other clients can
-    /// try one resource after another, so that all are never free at once.
+    /// Marks this as a holder's ticket, which claims each resource separately. Other clients may be
+    /// trying the resources one after another, so they might never all be free at the same time.
     pub(crate) fn of_holder(mut self) -> Self {
         self.is_of_holder = true;
         self
     }
 
-    /// Sends a request of an attempt or of its clean-up to a node, and adds the ticket where it is
-    /// needed.
+    /// Sends an attempt's acquire or cleanup request to a node, attaching the ticket if needed.
     pub(crate) async fn call(
         self: &Arc<Self>,
         index: usize,
@@ -71,7 +70,7 @@ impl StoredTicket {
     ) -> Result<Reply, NodeError> {
         let node = &self.nodes[index];
         let is_acquire = matches!(request.operation, Operation::Acquire { .. });
-        // A grant removes the ticket, so the clean-up of a failed attempt puts it back.
+        // A grant consumes the ticket, so a failed attempt has to put it back during cleanup.
         let puts_back = request.operation == Operation::Release { notify: true }
             && !locked(&self.state).has_left;
         if !(is_acquire || puts_back) || !node.info().supports(Capability::Queue) {
@@ -91,7 +90,8 @@ impl StoredTicket {
         Ok(reply)
     }
 
-    /// Removes the ticket from all nodes, in the background. They pass on its reservations.
+    /// Removes the ticket from all nodes in the background. Any reservation it holds passes to the
+    /// next process in line.
     pub(crate) fn leave(self: &Arc<Self>) {
         let mut state = locked(&self.state);
         state.has_left = true;
@@ -116,8 +116,8 @@ impl StoredTicket {
         }
     }
 
-    /// Removes the ticket from one node. This is repeated for a while if it fails, because the node
-    /// would reserve the lock for the ticket when it is back.
+    /// Removes the ticket from one node. Failures are retried for a while, since the node would
+    /// otherwise reserve the lock for a stale ticket when it recovers.
     async fn remove(self: Arc<Self>, index: usize) {
         let nodes = &self.nodes;
         let now = nodes.now();
@@ -131,7 +131,7 @@ impl StoredTicket {
     }
 }
 
-/// Sends an acquire for each resource. It is granted if all are.
+/// Acquires each resource with a separate request, returning a grant only if all are granted.
 async fn acquire_each(node: &dyn LockNode, request: &Request) -> Result<Reply, NodeError> {
     let single = |resource: &Resource| Request {
         resources: resource.into(),
@@ -148,5 +148,6 @@ async fn acquire_each(node: &dyn LockNode, request: &Request) -> Result<Reply, N
     Ok(last)
 }
 
-/// A ticket that stays for longer delays other waiters by one reservation at most.
+/// The time limit for retrying a removal. A ticket that is left behind delays other processes by at
+/// most one reservation.
 const LONGEST_REMOVAL: Duration = Duration::from_secs(2);

@@ -7,12 +7,13 @@ use std::{
 use super::sync::locked;
 use crate::types::Resource;
 
-/// State that the calls for one resource share while at least one of them uses it.
+/// Per-resource state that is shared between concurrent operations and lives for as long as any of
+/// them uses it.
 #[derive(Default)]
 pub(crate) struct SharedState(Mutex<HashMap<Resource, Weak<dyn Any + Send + Sync>>>);
 
 impl SharedState {
-    /// The state for this resource, which is new if no call has it.
+    /// Returns the state for `resource`, creating it if it isn't currently in use.
     pub(crate) fn get<T: Any + Default + Send + Sync>(&self, resource: &Resource) -> Arc<T> {
         let mut all = locked(&self.0);
         let existing = all.get(resource).and_then(Weak::upgrade);

@@ -81,10 +81,7 @@ async fn a_majority_does_not_follow_a_counter_that_is_far_ahead() {
     nodes[0].step_clock_forward(4 * 24 * HOUR);
     nodes[0].forget_counter(&Resource::new("r").unwrap());
     let error = next_fence(&redlock).await.unwrap_err().to_string();
-    assert!(
-        error.contains("days ahead of the clock of this node"),
-        "{error}"
-    );
+    assert!(error.contains("days ahead of this node's clock"), "{error}");
     nodes[0].crash();
     assert_eq!(next_fence(&redlock).await.unwrap().get(), before.get() + 2);
 }

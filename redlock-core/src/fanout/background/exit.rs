@@ -1,5 +1,4 @@
-//! Releases the locks that are left when their runtime has shut down, usually at the end of a
-//! program.
+//! Releases the locks left behind when a runtime shuts down, usually at process exit.
 
 use std::{
     mem,
@@ -28,7 +27,7 @@ impl Jobs {
             if locks.is_empty() {
                 return;
             }
-            // All guards that are dropped at the end of a program share one time limit.
+            // All guards dropped during shutdown share a single time limit.
             let ended_at = *state.runtime_ended_at.get_or_insert(now);
             (locks, MAX_EXIT_DELAY.saturating_sub(now.since(ended_at)))
         };
@@ -47,12 +46,12 @@ impl Jobs {
         let _ = released.recv_timeout(time_left);
     }
 
-    /// Releases one lock on all nodes. After a majority, the others get a little more time.
+    /// Releases a lock on all nodes. Once a quorum has responded, waits only briefly for the rest.
     async fn release_everywhere(&self, lock: &LockId) {
         let release = async |index: usize| {
             let node = &*self.nodes[index];
             let request = lock.request(Operation::Release { notify: true });
-            // If it fails, the key stays until its TTL has passed.
+            // If the release fails, the key is left to expire.
             drop(node.call(&request).await);
         };
         // A node that panics must not affect the others.
@@ -75,9 +74,8 @@ impl Jobs {
     }
 }
 
-/// The longest time by which releasing locks may delay the exit of a program.
+/// The maximum time that releasing locks may delay process exit.
 const MAX_EXIT_DELAY: Duration = Duration::from_secs(1);
 
-/// How long an exiting program waits for the remaining nodes once a majority has answered a
-/// release.
+/// How long an exiting process waits for the remaining nodes after a quorum has responded.
 const EXIT_DELAY_FOR_MINORITY: Duration = Duration::from_millis(100);
