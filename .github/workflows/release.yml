@@ -1,5 +1,5 @@
-# Attaches the command to the release of a tag, and publishes the book. CONTRIBUTING.md has the
-# settings that the repository needs.
+# Creates a release with the CLI binaries for each version tag, and publishes the book. See CONTRIBUTING.md for the
+# required repository settings.
 name: release
 
 on:
@@ -25,7 +25,7 @@ jobs:
     timeout-minutes: 30
     env:
       TARGET: ${{ matrix.target }}
-      # For the C code of ring.
+      # Needed to compile ring's C code.
       TARGET_CC: musl-gcc
       CARGO_PROFILE_RELEASE_STRIP: symbols
     steps:
@@ -33,14 +33,14 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y musl-tools redis-server
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target "$TARGET"
       - run: cargo build --locked --release -p redlock-cli --target "$TARGET"
-      - name: Check that the command is static, has the version of the tag, and can lock
+      - name: Check that the CLI is statically linked, matches the tag, and can acquire a lock
         run: |
           cp "target/$TARGET/release/redlock" .
           file redlock | grep -E 'statically linked|static-pie linked'
           test "$(./redlock --version)" = "redlock ${GITHUB_REF_NAME#v}"
           sudo systemctl start redis-server
           REDLOCK_NODES=redis://localhost ./redlock run release -- true
-      - name: Collect the licence notices of the dependencies
+      - name: Collect third-party license notices
         working-directory: redlock-cli
         run: |
           cargo install cargo-bundle-licenses@5.0.0 --locked

@@ -1,4 +1,4 @@
-# CONTRIBUTING.md describes the scripts.
+# See CONTRIBUTING.md for what each script does.
 name: test
 
 on:
@@ -13,7 +13,7 @@ permissions:
   contents: read
 
 env:
-  # Warnings are errors here, so a new compiler must not arrive by itself.
+  # Pinned because warnings are errors here, and a new compiler could introduce more of them.
   RUSTUP_TOOLCHAIN: 1.95.0
 
 defaults:
@@ -31,10 +31,10 @@ jobs:
       FORM: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '--exhaustive' || '--full' }}
     steps:
       - uses: actions/checkout@v6
-      # Installs Kubernetes and other versions of the servers.
+      # Used to install Kubernetes and additional server versions.
       - uses: mamba-org/setup-micromamba@v3
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      # Without nextest, the script would also run the long simulations without optimisation.
+      # Without nextest, the script would also run the long simulations in an unoptimized build.
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest
@@ -69,8 +69,8 @@ jobs:
           tool: cargo-audit
       - run: cargo audit
       - run: scripts/dependencies
-      # In the folder of such a program, the exemption in our .cargo/audit.toml does not apply.
-      - name: Audit new programs for Redis, PostgreSQL and Kubernetes
+      # Run from each application's directory so that the exemption in our .cargo/audit.toml doesn't apply.
+      - name: Audit the generated Redis, PostgreSQL and Kubernetes applications
         run: |
           for program in target/new-programs/{default,redis*,postgres,postgres-tls*,kubernetes*}; do
             (cd "$program" && cargo audit --no-fetch)
