@@ -67,8 +67,8 @@ impl Schedule {
 impl Mark {
     /// Marks the run as done. Call this before releasing the job's lock.
     ///
-    /// During an outage, this retries for as long as the job's retry policy allows, which by
-    /// default is the job's window. It always retries for at least ten seconds.
+    /// During an outage, this retries for as long as the job's retry policy allows (by default,
+    /// the job's window), but for at least ten seconds.
     ///
     /// # Errors
     ///
