@@ -1,4 +1,4 @@
-//! The channels on which a connection listens: [`Channels`].
+//! Tracks which notification channels a connection listens on.
 
 use std::{
     borrow::Borrow,
@@ -9,19 +9,19 @@ use std::{
 
 use redlock_core::locked;
 
-/// The name of a channel, which is safe to put into SQL.
+/// A channel name that is safe to interpolate into SQL.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Channel(Arc<str>);
 
 impl Channel {
-    /// Checks the name that the server has returned for the channel of a lock.
+    /// Validates the channel name that the server returned for a lock.
     pub(crate) fn of_lock(name: &str) -> Option<Self> {
         let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_');
         let is_valid = (1..=LONGEST_NAME).contains(&name.len()) && name.bytes().all(is_allowed);
         is_valid.then(|| Self(name.into()))
     }
 
-    /// The channel for one waiter of this lock. The routine `pass_on` builds the same name.
+    /// Returns the channel for one of this lock's waiters. Must match the `pass_on` routine.
     pub(crate) fn for_ticket(&self, id: u32) -> Self {
         Self(format!("{}_{id:010}", self.0).into())
     }
@@ -33,18 +33,18 @@ impl Borrow<str> for Channel {
     }
 }
 
-/// Counts the subscriptions that need each channel. Its work depends on the number of changes, not
-/// on the number of channels.
+/// Reference-counts channels by subscription. Updates take time proportional to the number of
+/// changes rather than the number of channels.
 #[derive(Default)]
 pub(crate) struct Channels {
     users: HashMap<Channel, usize>,
     /// The channels that still need a `LISTEN`.
     new: Vec<Channel>,
-    /// The channel of each dropped [`ChannelGuard`] that `users` still counts.
+    /// One entry for each dropped [`ChannelGuard`] that hasn't been subtracted from `users` yet.
     dropped: Arc<Mutex<Vec<Channel>>>,
 }
 
-/// Keeps a channel among the [`Channels`], until it is dropped.
+/// An RAII guard that keeps a channel registered in [`Channels`].
 pub(crate) struct ChannelGuard {
     channel: Channel,
     dropped: Arc<Mutex<Vec<Channel>>>,
@@ -61,8 +61,8 @@ impl Channels {
         ChannelGuard { channel, dropped }
     }
 
-    /// Returns the statements for the changes since the last call. If they fail, the connection must
-    /// not be used any more.
+    /// Returns the statements that apply all changes since the last call. If they fail, the
+    /// connection must be discarded.
     pub(crate) fn take_statements(&mut self) -> String {
         let (new, unused) = self.take_changes();
         if new.is_empty() && unused.is_empty() {
@@ -73,7 +73,7 @@ impl Channels {
             .replace("{unused}", &unused.join(","))
     }
 
-    /// Returns the channels to listen on, and those to leave after that.
+    /// Returns the channels to `LISTEN` on and the channels to `UNLISTEN` afterward.
     fn take_changes(&mut self) -> (Vec<Channel>, Vec<Channel>) {
         let dropped = mem::take(&mut *locked(&self.dropped));
         let mut unused = Vec::new();
@@ -95,7 +95,7 @@ impl Drop for ChannelGuard {
     }
 }
 
-/// The server allows 63 bytes, of which the suffix for a ticket needs 11.
+/// The server allows 63 bytes, and the ticket suffix takes up 11 of them.
 const LONGEST_NAME: usize = 52;
 
 #[cfg(test)]

@@ -1,29 +1,31 @@
-//! Checks a lock inside a transaction of the program.
+//! Verifies a lock from within an application's transaction.
 
 use redlock_core::{Error, Lease};
 
-/// Protects a sqlx transaction with a lock that is in the same database. Implemented for
-/// [`Redlock`](redlock_core::Redlock).
+/// An extension trait for [`Redlock`](redlock_core::Redlock) that protects an SQLx transaction with
+/// a lock stored in the same database.
 pub trait FenceTransaction<Transaction> {
-    /// Checks that the lock of a [`Lease`] or a [`Term`](redlock_core::Term) is still held, on all
-    /// of its resources. No other client can then acquire it until the transaction ends, even
-    /// after the TTL.
+    /// Verifies that a [`Lease`] or [`Term`](redlock_core::Term) still holds all of its resources.
+    /// Once this succeeds, no other client can acquire the lock until the transaction commits or
+    /// rolls back, even if the TTL elapses.
     ///
-    /// Call this first in the transaction. The `Redlock` must have one node, a
-    /// [`PostgresNode`](crate::PostgresNode) for the database of the transaction.
+    /// Call this before anything else in the transaction. The `Redlock` must have exactly one node,
+    /// which must be a [`PostgresNode`](crate::PostgresNode) connected to the transaction's
+    /// database.
     ///
     /// # Errors
     ///
-    /// After any error, roll the transaction back.
+    /// Roll back the transaction if this method returns any error:
     ///
     /// * [`Error::Lost`] if the lock is no longer held.
-    /// * [`Error::Transaction`] with the `sqlx::Error`, if the statement fails. Above the level
-    ///   `READ COMMITTED`, a takeover during the transaction is a serialization failure.
-    /// * [`Error::Config`] if the `Redlock` has other nodes.
+    /// * [`Error::Transaction`], wrapping the `sqlx::Error`, if the statement fails. At isolation
+    ///   levels stricter than `READ COMMITTED`, a takeover during the transaction is reported as a
+    ///   serialization failure.
+    /// * [`Error::Config`] if the `Redlock` has anything other than a single `PostgresNode`.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lock has not been checked.
+    /// If the future is dropped before it completes, the lock hasn't been verified.
     fn fence(
         &self,
         transaction: &mut Transaction,

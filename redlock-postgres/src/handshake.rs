@@ -1,4 +1,4 @@
-//! What a connection finds out about its server, and whether the node may create its objects there.
+//! Inspects the server after connecting, and decides whether the node may create its objects there.
 
 use std::sync::Arc;
 
@@ -11,17 +11,17 @@ use crate::{
     table::Table,
 };
 
-/// What `handshake.sql` has found out.
+/// The result of `handshake.sql`.
 #[derive(Clone)]
 pub(crate) struct ServerFacts {
     pub(crate) id: ServerId,
-    /// Survives a restart and a failover. A database that is dropped and created gets a new one.
+    /// Stable across restarts and failovers, but changes if the database is dropped and recreated.
     pub(crate) database_id: Arc<str>,
-    /// Advice, if an ordinary role can change the code that this superuser runs.
+    /// The warning to show if we're a superuser and an ordinary role can modify the code we run.
     pub(crate) untrusted_role: Option<Arc<str>>,
     /// Whether a crash can undo a commit.
     pub(crate) delays_writes: bool,
-    /// Whether an earlier commit on the table has been waiting for seconds.
+    /// Whether an earlier commit on the table has been stuck for several seconds.
     pub(crate) is_stalled: bool,
     pub(crate) has_table: bool,
     has_format: bool,
@@ -31,7 +31,7 @@ pub(crate) struct ServerFacts {
 }
 
 impl ServerFacts {
-    /// Reads the facts, or rejects a server that must not be used. Runs none of the routines.
+    /// Queries the server and rejects it if it's unusable. This doesn't call any of our routines.
     pub(crate) async fn read(
         connection: &mut dyn Connection,
         settings: &Settings,
@@ -56,7 +56,8 @@ impl ServerFacts {
         {
             return Err(ClientError::misconfigured(advice));
         }
-        // Copies of one disk have the same system identifier, so the start time identifies the server.
+        // Servers cloned from the same disk share a system identifier, so use the start time
+        // instead.
         let started = found["started"].as_u64().ok_or_else(invalid)?;
         Ok(Self {
             id: ServerId::new(started.into()),
@@ -76,22 +77,26 @@ impl ServerFacts {
         self.has_format && self.has_routines
     }
 
-    /// Checks that the missing objects can be created without harm.
+    /// Checks that the missing objects can be created safely.
     pub(crate) fn check_creation(&self, table: &Table) -> Result<(), ClientError> {
         if self.has_table && !self.has_format {
             Err(ClientError::misconfigured(format!(
-                "the table {table} belongs to an incompatible version of redlocks, or to another \
-                 program: update redlocks, or choose another schema with {CHOOSE_A_SCHEMA}"
+                "the table {table} belongs to an incompatible version of redlocks or to another \
+                 application: update redlocks, or choose another schema with {CHOOSE_A_SCHEMA}"
             )))
         } else if !self.has_table && self.publishes_new_tables {
             Err(ClientError::misconfigured(format!(
-                "the table {table} is missing, and a publication would include it, which stops \
-                 subscribers that lack it: {RUN_THE_SQL}, first on each subscriber and then here"
+                "the table {table} is missing, and creating it would add it to a publication, \
+                 stopping replication to subscribers without it: {RUN_THE_SQL}, first on each \
+                 subscriber and then here"
             )))
         } else if self.may_create {
             Ok(())
         } else {
-            Err(not_created(table, "this role may not create them"))
+            Err(not_created(
+                table,
+                "this role is not allowed to create them",
+            ))
         }
     }
 }
@@ -100,27 +105,28 @@ fn advice_about(role: &Value, table: &Table) -> Option<String> {
     let name = role["name"].as_str()?;
     let rights = role["rights"].as_str()?;
     Some(format!(
-        "the role {name:?} can change the routines or triggers of the table {table}, which a \
-         superuser should not run: log in with an ordinary role, or revoke {rights}"
+        "the role {name:?} can change the routines or triggers of the table {table}, making them \
+         unsafe to run as a superuser: connect as an ordinary role, or revoke {rights}"
     ))
 }
 
 pub(crate) fn not_created(table: &Table, reason: &str) -> ClientError {
     ClientError::misconfigured(format!(
         "the table {table} or its routines are missing, and {reason}: {RUN_THE_SQL}, or choose a \
-         schema of this role with {CHOOSE_A_SCHEMA}"
+         schema that this role owns with {CHOOSE_A_SCHEMA}"
     ))
 }
 
-/// This counts as an outage, because a restore brings the objects back.
+/// Returns the error for objects that have disappeared. It's transient, since a restore may be
+/// about to bring them back.
 pub(crate) fn removed(table: &Table) -> ClientError {
     let reason = format!(
-        "the table {table} or its routines have been removed: unless they are being restored, \
-         restart the program or {RUN_THE_SQL}"
+        "the table {table} or its routines have been removed: unless a restore is in progress, \
+         restart the application or {RUN_THE_SQL}"
     );
     ClientError::new(FailureKind::Rejected, reason)
 }
 
-pub(crate) const RUN_THE_SQL: &str = "have an administrator run the SQL that `redlock sql` prints";
+pub(crate) const RUN_THE_SQL: &str = "have an administrator run the output of `redlock sql`";
 
 const CHOOSE_A_SCHEMA: &str = "`?schema=NAME` (for a pool: `PostgresConfig::schema`)";

@@ -1,5 +1,5 @@
--- pg_stat_statements keeps an entry for each plain LISTEN, which would evict those of the application.
--- These statements differ only in their constants, so they share their entries.
+-- Each plain LISTEN would get its own pg_stat_statements entry, evicting application queries. These
+-- statements only vary in their constants, so they reuse the same entries.
 SELECT pg_catalog.set_config('redlocks.listen', '{{new}}', true),
     pg_catalog.set_config('redlocks.unlisten', '{{unused}}', true);
 DO $$

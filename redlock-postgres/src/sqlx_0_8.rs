@@ -1,4 +1,4 @@
-//! The adapter for sqlx 0.8.
+//! The SQLx 0.8 adapter.
 
 use ::sqlx_0_8 as sqlx;
 

@@ -1,4 +1,4 @@
-//! The adapter for sqlx 0.9.
+//! The SQLx 0.9 adapter.
 
 use ::sqlx_0_9 as sqlx;
 
@@ -6,7 +6,7 @@ use ::sqlx_0_9 as sqlx;
 #[path = "sqlx_client.rs"]
 mod sqlx_client;
 
-/// The statements of the node contain no input but the checked names of the schema and the table.
+/// The only user input in the node's statements is the validated schema and table names.
 const fn statement(sql: &str) -> sqlx::AssertSqlSafe<&str> {
     sqlx::AssertSqlSafe(sql)
 }

@@ -12,8 +12,8 @@ use tokio::{
 
 use crate::client::ClientError;
 
-/// Sends messages to a task. If that or its runtime has ended, the next message starts a new one on
-/// the caller's runtime. Dropping this ends the task.
+/// A handle for sending messages to a task. If the task has exited or its runtime has shut down,
+/// the next message respawns it on the caller's runtime. Dropping the handle aborts the task.
 pub(crate) struct Task<M> {
     start: Box<dyn Fn(UnboundedReceiver<M>) -> BoxFuture<'static, ()> + Send + Sync>,
     running: Mutex<Option<Running<M>>>,
@@ -52,7 +52,7 @@ impl<M> Task<M> {
 
     fn spawn(&self) -> Result<Running<M>, ClientError> {
         let runtime = Handle::try_current().map_err(|_| {
-            ClientError::new(FailureKind::Misconfigured, "the node needs a tokio runtime")
+            ClientError::new(FailureKind::Misconfigured, "a Tokio runtime is required")
         })?;
         let (sender, receiver) = unbounded_channel();
         let task = runtime.spawn((self.start)(receiver)).abort_handle();
@@ -77,13 +77,13 @@ impl<M> Drop for Running<M> {
     }
 }
 
-/// The error for a message that its task has not answered.
+/// Returns the error for a task that exited without responding.
 pub(crate) fn has_ended() -> ClientError {
-    ClientError::new(FailureKind::Closed, "the task of the connection has ended")
+    ClientError::new(FailureKind::Closed, "the connection task exited")
 }
 
-/// Whether a runtime cancels new tasks at once. Its tasks may still exist, but nothing runs them.
-/// The last locks of a program are released in this situation.
+/// Returns `true` if the runtime immediately cancels new tasks. Its existing tasks may still be
+/// around, but will never be polled. An exiting application releases its last locks in this state.
 fn is_shutting_down(runtime: &Handle) -> bool {
     let task = unconstrained(runtime.spawn(async {}));
     matches!(task.now_or_never(), Some(Err(_)))

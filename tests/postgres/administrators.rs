@@ -110,11 +110,11 @@ async fn a_superuser_can_refuse_code_that_an_ordinary_role_controls() {
         ),
         (
             "GRANT CREATE ON SCHEMA redlocks TO PUBLIC",
-            "privilege CREATE",
+            "CREATE privilege",
         ),
         (
             "GRANT USAGE ON SCHEMA redlocks TO app; GRANT TRIGGER ON redlocks.locks TO app",
-            "privilege TRIGGER",
+            "TRIGGER privilege",
         ),
     ] {
         open(&server.url()).notify(&name).await.unwrap();
@@ -159,7 +159,7 @@ async fn a_superuser_keeps_its_lock_after_a_grant_and_warns_once() {
         }
         let warnings = warnings.0.lock().unwrap();
         assert_eq!(warnings.len(), 1, "{warnings:?}");
-        for part in [r#"the role "api""#, "revoke its privilege TRIGGER"] {
+        for part in [r#"the role "api""#, "revoke its TRIGGER privilege"] {
             assert!(warnings[0].contains(part), "{warnings:?}");
         }
     }

@@ -102,7 +102,7 @@ async fn a_connection_for_notifications_to_another_database_is_an_error() {
     let node = patient(config(&server.url()).subscribe_with(config(&other.url())));
     let error = node.subscribe_to(&resource("r"), None).await.err().unwrap();
     assert_eq!(error.kind(), FailureKind::Misconfigured);
-    assert!(error.to_string().contains("another database"), "{error}");
+    assert!(error.to_string().contains("different database"), "{error}");
 }
 
 #[tokio::test]

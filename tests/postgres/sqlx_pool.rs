@@ -101,10 +101,7 @@ fn certificates_for_a_pool_are_an_error() {
     let _context = runtime.enter();
     let config = PostgresConfig::from(pool("postgres://db")).root_certificates("pinned");
     let error = PostgresNode::new(config).unwrap_err();
-    assert!(
-        error.to_string().contains("the pool's own settings"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("on the pool itself"), "{error}");
 }
 
 #[tokio::test]

@@ -85,7 +85,7 @@ fn a_superuser_is_refused_until_the_named_privilege_is_revoked() {
     let grant = "CREATE ROLE app; GRANT USAGE ON SCHEMA redlocks TO app;
         GRANT ALL ON redlocks.locks TO app";
     server.sql(grant).unwrap();
-    let advice = "revoke its privilege TRIGGER on the table";
+    let advice = "revoke its TRIGGER privilege on the table";
     assert_contains(&run(url, &["list"], 3).stderr, advice);
     assert_contains(&run(url, &["lock", "a", "10m"], 3).stderr, advice);
     assert_contains(&run(url, &["doctor"], 1).stdout, advice);
@@ -102,7 +102,7 @@ fn doctor_reports_a_pooler() {
     let pooler = PgBouncer::start(&server).unwrap();
     let report = run(&pooler.url(), &["doctor", "--node-timeout=3s"], 0).stdout;
     assert_contains(&report, "risk [no-notifications]");
-    assert_contains(&report, "because of a pooler");
+    assert_contains(&report, "shared through a pooler");
 }
 
 #[test]

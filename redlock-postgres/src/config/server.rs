@@ -1,4 +1,4 @@
-//! The settings that exist only for a node that connects by itself.
+//! Configuration that only applies to the built-in `tokio-postgres` client.
 
 use std::env;
 
@@ -8,23 +8,25 @@ use tokio_postgres::Config;
 use super::{PostgresConfig, Source};
 use crate::tokio_client::{Parameters, ServerSettings, invalid};
 
-/// With the feature `postgres` of `redlocks`.
+/// These methods require the `postgres` feature in `redlocks`.
 impl PostgresConfig {
-    /// Reads a URL such as `postgres://user:password@host:5432/database`, as `psql` does.
+    /// Parses a URL such as `postgres://user:password@host:5432/database` the way `psql` does.
     ///
-    /// Variables such as `PGHOST`, `PGPASSWORD` and `PGSSLMODE` supply what the URL leaves out. So
-    /// do `~/.pgpass` and the certificates in `~/.postgresql`. Use `sslmode=verify-full` to encrypt
-    /// the connection and verify the server.
+    /// Anything the URL omits is taken from environment variables such as `PGHOST`, `PGPASSWORD`
+    /// and `PGSSLMODE`, from `~/.pgpass`, and from the certificates in `~/.postgresql`. Use
+    /// `sslmode=verify-full` to encrypt the connection and verify the server's identity.
     ///
-    /// The URL can have the common parameters of libpq, and these:
+    /// In addition to the common libpq parameters, the URL accepts:
     ///
-    /// * `schema=NAME` and `table=NAME`.
-    /// * `pgbouncer=true` is the same as [`without_notifications`](Self::without_notifications).
+    /// * `schema=NAME` and `table=NAME`, which select the lock table.
+    /// * `pgbouncer=true`, which is equivalent to
+    ///   [`without_notifications`](Self::without_notifications).
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if the URL or a variable is invalid, or has an unsupported security setting
-    /// such as `sslcrl`. The message does not show the password.
+    /// Returns [`Error::Config`] if the URL or an environment variable is invalid or uses an
+    /// unsupported security setting, such as `sslcrl`. The error message never includes the
+    /// password.
     pub fn new(url: impl AsRef<str>) -> Result<Self, Error> {
         let parameters = Parameters::read(url.as_ref(), |key| env::var_os(key))?;
         let mut config = Self::with_server(ServerSettings::new(&parameters)?);
@@ -41,14 +43,17 @@ impl PostgresConfig {
         }
     }
 
-    /// Verifies the server with these certificates in the PEM format, instead of `sslrootcert`. The
-    /// `sslmode` must be `require` or stricter. A pool has its own TLS settings, so with one, this
-    /// makes [`PostgresNode::new`](crate::PostgresNode::new) fail.
+    /// Sets the PEM-encoded CA certificates used to verify the server, overriding `sslrootcert`.
+    ///
+    /// `sslmode` must be `require` or stricter. Pools have their own TLS settings, so calling this
+    /// on a configuration created from a pool causes
+    /// [`PostgresNode::new`](crate::PostgresNode::new) to fail.
     pub fn root_certificates(self, pem: impl Into<Vec<u8>>) -> Self {
         self.with_certificates(|server| server.set_root_certificates(pem.into()))
     }
 
-    /// Shows this certificate to the server. It and its private key are in the PEM format. The
+    /// Sets the PEM-encoded certificate chain and private key used for client authentication.
+    ///
     /// `sslmode` must be `require` or stricter.
     pub fn client_certificate(self, chain: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         self.with_certificates(|server| server.set_client_certificate(chain.into(), key.into()))
@@ -67,15 +72,17 @@ impl PostgresConfig {
         if let Source::Server(server) = &mut self.source {
             set(server);
         } else {
-            let problem = "certificates were given for a pool: set them in the pool's own settings";
+            let problem =
+                "cannot override a pool's certificates: configure them on the pool itself";
             self.source = Source::Invalid(ConfigError::new(problem));
         }
         self
     }
 }
 
-/// Like `tokio-postgres`, this reads no variables and no files. `SslMode::Require` verifies the
-/// certificate and the name of the server, as `sslmode=verify-full` does.
+/// Like `tokio-postgres` itself, this conversion doesn't read any environment variables or files.
+/// `SslMode::Require` is treated as `sslmode=verify-full`, verifying both the server's certificate
+/// and its hostname.
 impl From<Config> for PostgresConfig {
     fn from(config: Config) -> Self {
         Self::with_server(config.into())

@@ -1,4 +1,4 @@
-//! The files that libpq reads: certificates and passwords.
+//! Support for libpq's certificate and password files.
 
 use std::{
     env, fs,
@@ -7,7 +7,7 @@ use std::{
 
 use redlock_core::ConfigError;
 
-/// Where a certificate or a key in the PEM format comes from.
+/// The source of a PEM-encoded certificate or key.
 #[derive(Clone)]
 pub(super) enum Pem {
     Text(Vec<u8>),
@@ -15,7 +15,7 @@ pub(super) enum Pem {
 }
 
 impl Pem {
-    /// Reads the value of a parameter. As in sqlx, it can be the PEM text itself.
+    /// Interprets a parameter as either a path or, as in SQLx, inline PEM.
     pub(super) fn new(value: &str) -> Self {
         match value.contains("-----BEGIN") {
             true => Self::Text(value.into()),
@@ -46,8 +46,8 @@ impl Pem {
 pub(super) struct PasswordFile(String);
 
 impl PasswordFile {
-    /// Reads this file, or else `~/.pgpass`. Like libpq, it ignores a file that is missing, or that
-    /// other users can access.
+    /// Reads the given file, defaulting to `~/.pgpass`. As in libpq, the file is ignored if it's
+    /// missing or accessible to other users.
     pub(super) fn read(path: Option<&str>) -> Self {
         let path = path.map(PathBuf::from);
         let path = path.or_else(|| user_file(".pgpass", "pgpass.conf"));
@@ -56,7 +56,7 @@ impl PasswordFile {
         Self(String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
     }
 
-    /// The password in the first line that matches a host, port, database and user.
+    /// Returns the password from the first line matching the host, port, database and user.
     pub(super) fn find(&self, wanted: [&str; 4]) -> Option<String> {
         let lines = self.0.lines().filter(|line| !line.starts_with('#'));
         lines.map(fields).find_map(|fields| {
@@ -67,7 +67,7 @@ impl PasswordFile {
     }
 }
 
-/// Splits a line at its colons. A backslash escapes the next character.
+/// Splits a line on colons, honoring backslash escapes.
 fn fields(line: &str) -> Vec<String> {
     let mut fields = Vec::new();
     let mut field = String::new();

@@ -10,9 +10,9 @@ use tokio_postgres::{
 
 use super::files::PasswordFile;
 
-/// One of the hosts of a node.
+/// One of a node's hosts.
 pub(super) struct Endpoint {
-    /// The host and the port, for messages.
+    /// The host and port, for use in messages.
     pub(super) address: String,
     pub(super) config: Config,
     pub(super) is_socket: bool,
@@ -33,7 +33,7 @@ impl Endpoint {
             "different numbers of hosts and ports: give one port, or one for each host"
         } else {
             let mut shared = without_hosts(config);
-            // Several hosts are a primary and its standbys.
+            // Multiple hosts are assumed to be a primary and its standbys.
             if count > 1 {
                 shared.target_session_attrs(TargetSessionAttrs::ReadWrite);
             }
@@ -89,7 +89,8 @@ fn find_password(file: &PasswordFile, config: &Config, host: &str, port: u16) ->
     file.find([host, &port.to_string(), database, &user])
 }
 
-/// The host for a URL without one. libpq has it compiled in, and Linux distributions change it.
+/// Returns the host to use if the URL omits one. libpq's default is set at compile time, and Linux
+/// distributions override it.
 fn default_host() -> &'static str {
     const OF_DISTRIBUTIONS: &str = "/var/run/postgresql";
     if !cfg!(unix) {
@@ -101,8 +102,8 @@ fn default_host() -> &'static str {
     }
 }
 
-/// Copies the other settings, because a `Config` cannot remove a host. The TLS mode is set for each
-/// attempt.
+/// Copies everything except the hosts, since `Config` has no way to remove them. The TLS mode is
+/// set separately for each attempt.
 fn without_hosts(from: &Config) -> Config {
     let mut config = Config::new();
     config

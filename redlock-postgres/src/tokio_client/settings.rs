@@ -1,4 +1,4 @@
-//! The settings of a node that connects by itself.
+//! Connection settings for the built-in `tokio-postgres` client.
 
 use std::time::Duration;
 
@@ -21,20 +21,20 @@ pub(crate) struct ServerSettings {
     config: Config,
     tls: TlsSettings,
     passwords: PasswordFile,
-    /// Whether the program has passed certificates, which an unencrypted connection would ignore.
+    /// Whether the application supplied certificates, which a plaintext connection would ignore.
     needs_tls: bool,
 }
 
 #[derive(Clone, Default)]
 pub(super) struct TlsSettings {
     pub(super) mode: TlsMode,
-    /// Without them, `verify-full` uses those of the system.
+    /// If unset, `verify-full` uses the system's root certificates.
     pub(super) roots: Option<Pem>,
     pub(super) certificate: Option<Pem>,
     pub(super) key: Option<Pem>,
 }
 
-/// The values of `sslmode`, from the weakest to the strictest.
+/// The `sslmode` values, ordered from weakest to strictest.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TlsMode {
     Disable,
@@ -53,9 +53,9 @@ impl ServerSettings {
         let problem = if self.needs_tls && !is_required {
             "certificates were given, but TLS is not required: add sslmode=verify-full"
         } else if is_direct && !is_required {
-            "sslnegotiation=direct needs TLS: add sslmode=verify-full"
+            "sslnegotiation=direct requires TLS: add sslmode=verify-full"
         } else if is_required && !cfg!(feature = "tls") {
-            "this sslmode needs TLS: enable the feature `postgres-tls-ring` or `postgres-tls-aws-lc`"
+            "this sslmode requires the `postgres-tls-ring` or `postgres-tls-aws-lc` feature"
         } else {
             return Server::new(Endpoint::all(&self.config, &self.passwords)?, &self.tls);
         };
@@ -130,9 +130,9 @@ impl TlsSettings {
         let mode = match parameters.get("sslmode") {
             None if trusts_system => TlsMode::VerifyFull,
             Some("verify-full") => TlsMode::VerifyFull,
-            // Anyone can get a certificate for some name from a public authority.
+            // Anyone can get a certificate from a public CA, so the hostname must be verified.
             Some(_) if trusts_system => {
-                return Err(invalid("sslrootcert=system needs sslmode=verify-full"));
+                return Err(invalid("sslrootcert=system requires sslmode=verify-full"));
             }
             Some("disable") => TlsMode::Disable,
             Some("allow") => TlsMode::Allow,

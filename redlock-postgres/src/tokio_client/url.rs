@@ -1,7 +1,7 @@
-//! Reads the parameters of a connection from a URL and the environment, by the rules of libpq.
+//! Parses connection parameters from a URL and the environment, following libpq's rules.
 //!
-//! The parser of `tokio-postgres` does not report which parameters are missing, and rejects many
-//! that `psql` accepts. So it only receives the parameters that it implements.
+//! The `tokio-postgres` parser doesn't report which parameters were omitted and rejects many that
+//! `psql` accepts, so we parse the URL ourselves and only forward the parameters it supports.
 
 use std::{collections::BTreeMap, ffi::OsString};
 
@@ -11,11 +11,11 @@ use tokio_postgres::Config;
 
 use super::describe;
 
-/// Values by the names that libpq gives them.
+/// Connection parameters, keyed by their libpq names.
 pub(crate) struct Parameters(BTreeMap<&'static str, String>);
 
 impl Parameters {
-    /// Reads a URL. `variable` looks up the environment variables for what the URL leaves out.
+    /// Parses a URL, using `variable` to look up omitted parameters in the environment.
     pub(crate) fn read(
         url: &str,
         variable: impl Fn(&str) -> Option<OsString>,
@@ -28,13 +28,13 @@ impl Parameters {
         let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
         if has_stray_at_sign(address, query) {
             return Err(invalid(
-                "it is ambiguous: in a user or a password, write `@` as %40, `/` as %2F and `?` as %3F",
+                "the credentials are ambiguous: encode `@` as %40, `/` as %2F and `?` as %3F",
             ));
         }
         parameters.read_address(address)?;
         parameters.read_query(query)?;
         parameters.read_environment(variable)?;
-        // An empty mode is an error, so that a mistake in a template does not turn TLS off.
+        // Keep an empty `sslmode` so that it's rejected. A templating mistake must not disable TLS.
         let is_set = |name: &&str, value: &mut String| !value.is_empty() || *name == "sslmode";
         parameters.0.retain(is_set);
         parameters.reject_unsupported()?;
@@ -45,7 +45,7 @@ impl Parameters {
         self.0.get(name).map(String::as_str)
     }
 
-    /// The parameters that `tokio-postgres` implements.
+    /// Builds a `Config` from the parameters that `tokio-postgres` supports.
     pub(super) fn client_config(&self) -> Result<Config, ConfigError> {
         let mut text = String::new();
         for (name, _) in OF_CLIENT {
@@ -60,7 +60,7 @@ impl Parameters {
         text.parse().map_err(|error| invalid(&describe(&error)))
     }
 
-    /// Reads `user:password@host:port,host:port/database`, of which each part is optional.
+    /// Parses `user:password@host:port,host:port/database`, where every part is optional.
     fn read_address(&mut self, address: &str) -> Result<(), ConfigError> {
         let (authority, database) = address.split_once('/').unwrap_or((address, ""));
         let (login, servers) = authority.split_once('@').unwrap_or(("", authority));
@@ -93,7 +93,7 @@ impl Parameters {
             if let Some((name, _)) = known().find(|(known, _)| *known == name) {
                 self.0.insert(name, decode_value(name, value)?);
             } else if !TUNING.contains(&name) {
-                // The name could be the rest of a password that is not encoded.
+                // Don't echo the name if it could be the tail of an unescaped password.
                 return Err(match query.contains("password=") || query.contains('@') {
                     true => invalid("it has an unknown parameter"),
                     false => invalid(&format!("the parameter `{name}` is unknown")),
@@ -142,8 +142,8 @@ pub(crate) fn invalid(reason: &str) -> ConfigError {
     ConfigError::new(format!("the PostgreSQL URL is invalid: {reason}"))
 }
 
-/// Whether an `@` may not be the end of the user and password. A part of the password would then be
-/// taken for the host or the database, and those appear in errors.
+/// Returns `true` if it's unclear whether an `@` terminates the credentials. Part of the password
+/// could then be mistaken for the host or database name, both of which appear in errors.
 fn has_stray_at_sign(address: &str, query: &str) -> bool {
     match address.split_once('/') {
         Some((authority, database)) => authority.matches('@').count() > 1 || database.contains('@'),
@@ -160,7 +160,7 @@ fn host_and_port(server: &str) -> Result<(&str, &str), ConfigError> {
     parts.ok_or_else(|| invalid("write an IPv6 address as [address] or [address]:port"))
 }
 
-/// Translates the other spellings that sqlx and libpq accept.
+/// Normalizes the aliases that SQLx and libpq accept.
 fn standard_name(name: &str) -> &str {
     match name {
         "ssl-mode" => "sslmode",
@@ -172,7 +172,7 @@ fn standard_name(name: &str) -> &str {
     }
 }
 
-/// sqlx writes a certificate as `file: PATH` or as PEM text, with `+` for a space.
+/// Decodes a value. SQLx encodes certificates as `file: PATH` or inline PEM, with `+` for spaces.
 fn decode_value(name: &str, value: &str) -> Result<String, ConfigError> {
     if matches!(name, "sslrootcert" | "sslcert" | "sslkey") {
         if let Some(path) = value.strip_prefix("file%3A+") {
@@ -188,11 +188,11 @@ fn decode_value(name: &str, value: &str) -> Result<String, ConfigError> {
 fn decode(text: &str) -> Result<String, ConfigError> {
     match percent_decode_str(text).decode_utf8() {
         Ok(text) if !text.contains('\0') => Ok(text.into_owned()),
-        _ => Err(invalid("it contains %00, or text that is not UTF-8")),
+        _ => Err(invalid("it contains %00 or invalid UTF-8")),
     }
 }
 
-/// The names of all parameters that have an effect, each with its variable or "".
+/// Returns every parameter that has an effect, paired with its environment variable (or `""`).
 fn known() -> impl Iterator<Item = (&'static str, &'static str)> {
     let unsupported = UNSUPPORTED.iter().map(|&(name, key, _)| (name, key));
     OF_CLIENT.iter().chain(OF_NODE).copied().chain(unsupported)
@@ -231,7 +231,7 @@ const OF_NODE: &[(&str, &str)] = &[
     ("pgbouncer", ""),
 ];
 
-/// Parameters that can ask for security that the node lacks, with the values that do not.
+/// Parameters that can request unsupported security features, along with their harmless values.
 const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
     ("service", "PGSERVICE", &[]),
     ("require_auth", "PGREQUIREAUTH", &[]),
@@ -253,7 +253,7 @@ const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
     ),
 ];
 
-/// Parameters that only tune libpq, sqlx or Prisma. They are ignored.
+/// Tuning parameters for libpq, SQLx and Prisma, which we ignore.
 const TUNING: &[&str] = &[
     "client_encoding",
     "fallback_application_name",
