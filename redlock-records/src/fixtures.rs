@@ -1,4 +1,4 @@
-//! Records in memory, and requests for tests.
+//! In-memory records and request helpers for tests.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,7 +10,7 @@ use crate::{OldRecord, Record, RecordKey, Snapshot, StoreTime};
 
 pub(crate) const TTL: Duration = Duration::from_secs(10);
 
-/// The data and the clock of a store.
+/// A record store's data and clock.
 pub(crate) struct Table {
     pub(crate) now: StoreTime,
     pub(crate) records: BTreeMap<RecordKey, Record>,
@@ -67,7 +67,7 @@ pub(crate) fn name(name: &str) -> Resource {
     Resource::new(name).unwrap()
 }
 
-/// A request about one resource for each letter of `names`.
+/// Builds a request with one resource per letter in `names`.
 pub(crate) fn request(names: &str, token: &str, operation: Operation) -> Request {
     let names = names.chars().map(|letter| name(&letter.to_string()));
     let token = Token::from_bytes(token).unwrap();

@@ -1,21 +1,22 @@
 use std::time::Duration;
 
-/// A reading of a store's clock, in microseconds since 1970 (UTC).
+/// A timestamp from a record store's clock, in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StoreTime(i64);
 
 impl StoreTime {
-    /// The latest time: the start of the year 9999, which the date types of databases can hold.
+    /// The maximum timestamp. This is the start of the year 9999, which fits in database date
+    /// types.
     pub const MAX: Self = Self(253_370_764_800_000_000);
 
-    /// The time that is this many microseconds after 1970. It is limited to the range from zero to
+    /// Creates a timestamp from microseconds since the Unix epoch, clamped between zero and
     /// [`MAX`](Self::MAX).
     #[must_use]
     pub fn from_micros(micros: i64) -> Self {
         Self(micros.clamp(0, Self::MAX.0))
     }
 
-    /// The microseconds since 1970. Never negative.
+    /// Returns the number of microseconds since the Unix epoch, which is never negative.
     #[must_use]
     pub const fn as_micros(self) -> i64 {
         self.0
@@ -26,7 +27,7 @@ impl StoreTime {
         Self::from_micros(self.0.saturating_add(micros))
     }
 
-    /// The time from `earlier` to this one, or zero if `earlier` is the later one.
+    /// Returns the time elapsed since `earlier`, saturating at zero.
     pub(crate) fn since(self, earlier: Self) -> Duration {
         Duration::from_micros((self.0 - earlier.0).try_into().unwrap_or(0))
     }

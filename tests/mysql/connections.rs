@@ -69,7 +69,7 @@ async fn few_logins_are_broken_off_because_of_tls() {
             let error = acquire(&node, "r", "mine").await.unwrap_err();
             let text = error.to_string();
             assert!(text.contains(&first.to_string()), "{error}");
-            assert_ne!(error.kind().is_permanent(), text.contains("logins pause"));
+            assert_ne!(error.kind().is_permanent(), text.contains("to reconnect"));
             // Longer than the pause after any other error.
             sleep(110 * MS).await;
         }

@@ -1,4 +1,4 @@
-//! Pauses between steps that harm the server when they fail: [`Backoff`].
+//! Backoff for operations whose failures are costly for the server.
 
 use std::{sync::Mutex, time::Duration};
 
@@ -7,21 +7,22 @@ use tokio::time::Instant;
 
 use crate::session::Result;
 
-/// Spaces out the steps of one kind while they fail. After each pause, it lets one step through.
+/// Throttles one kind of operation while it keeps failing, allowing a single attempt after each
+/// delay.
 ///
-/// A pause counts from the start of the previous step. So the time for which that step has hung is
-/// a part of it, and adds no delay after an ordinary stall.
+/// Delays are measured from the start of the previous attempt. Time spent hanging counts toward the
+/// delay, so recovery from an ordinary stall isn't slowed down.
 pub(super) struct Backoff {
     schedule: Schedule,
     state: Mutex<State>,
 }
 
-/// When the pauses begin, and how they grow.
+/// When backoff starts and how the delay increases.
 #[derive(Clone, Copy)]
 pub(super) struct Schedule {
-    /// The number of failures without a success that starts the first pause.
+    /// The number of failures since the last success that triggers backoff.
     pub(super) failures: usize,
-    /// The pauses, in seconds. The last one is repeated.
+    /// The delays in seconds. The last one repeats indefinitely.
     pub(super) pauses: &'static [u64],
 }
 
@@ -38,17 +39,17 @@ impl Schedule {
 
 #[derive(Default)]
 struct State {
-    /// The failures since the latest success.
+    /// The number of failures since the last success.
     failures: usize,
     pause: Option<Pause>,
 }
 
 struct Pause {
-    /// What the steps get that may not start.
+    /// The error returned for throttled attempts.
     error: NodeError,
-    /// Its place in the schedule.
+    /// The index of this delay in the schedule.
     number: usize,
-    /// `None` if the next step may start at once.
+    /// `None` if the next attempt may start immediately.
     end: Option<Instant>,
 }
 
@@ -58,7 +59,7 @@ impl Backoff {
         Self { schedule, state }
     }
 
-    /// Lets a step start, or returns the error that has caused the current pause.
+    /// Allows an attempt to start, or returns the error that triggered the backoff.
     pub(super) fn admit(&self) -> Result<()> {
         let mut state = locked(&self.state);
         let Some(pause) = &mut state.pause else {
@@ -79,7 +80,7 @@ impl Backoff {
         Ok(())
     }
 
-    /// Whether a pause has ended after this time, and the step that follows it has not started yet.
+    /// Returns `true` if a delay expired after `time` and the next attempt hasn't started yet.
     pub(super) fn has_pause_ended_since(&self, time: Instant) -> bool {
         let end = locked(&self.state)
             .pause
@@ -88,12 +89,12 @@ impl Backoff {
         end.is_some_and(|end| time < end && end <= Instant::now())
     }
 
-    /// Whether a step has failed since the latest success.
+    /// Returns `true` if any attempt has failed since the last success.
     pub(super) fn has_failures(&self) -> bool {
         locked(&self.state).failures > 0
     }
 
-    /// Records a step that has done harm.
+    /// Records a failure that was costly for the server.
     pub(super) fn record_failure(&self, started: Instant, error: NodeError) {
         let mut state = locked(&self.state);
         state.failures += 1;
@@ -106,15 +107,15 @@ impl Backoff {
         }
     }
 
-    /// Records a step that has done no harm, but has not shown that the problem is gone. The next
-    /// step may start at once.
+    /// Records an attempt that was harmless but doesn't prove that the server has recovered. The
+    /// next attempt may start immediately.
     pub(super) fn record_harmless(&self) {
         if let Some(pause) = &mut locked(&self.state).pause {
             pause.end = None;
         }
     }
 
-    /// Records a step that shows that the problem is gone.
+    /// Records that the server has recovered, resetting the backoff.
     pub(super) fn record_success(&self) {
         *locked(&self.state) = State::default();
     }

@@ -1,4 +1,4 @@
-//! Keeps renewals from piling up after a stall: [`Extensions`].
+//! Coalesces renewals so that they don't pile up after a stall.
 
 use std::{
     collections::HashMap,
@@ -10,29 +10,29 @@ use redlock_core::{Reply, Request, Token, locked};
 
 use super::Caller;
 
-/// For each token, the extension whose answer further callers can share.
+/// Tracks, for each token, the pending extension that additional callers can join.
 ///
-/// A renewal that has timed out is repeated while the first one is still in line. Executing each of
-/// them would delay the renewals of other locks, until those time out too.
+/// A renewal that times out is retried while the original is still queued. Executing every retry
+/// would delay other locks' renewals until they timed out too.
 ///
-/// Sharing is safe under two conditions:
+/// Joining an extension is safe as long as both of these hold:
 ///
-/// * The extension has not begun. So its read follows each call, and the lock lasts for the whole TTL
-///   from that call.
-/// * It is the latest request of its token. Otherwise, a caller could overtake a release, and rely on a
-///   lock that is about to be freed.
+/// * It hasn't started yet. Its read then happens after every caller's request, so the lock lasts a
+///   full TTL from each of them.
+/// * It is the token's most recent request. Otherwise, a caller could overtake a release and rely
+///   on a lock that is about to be freed.
 #[derive(Default)]
 pub(super) struct Extensions(Mutex<HashMap<Token, Arc<Extension>>>);
 
-/// An extension, and the callers that wait for its answer.
+/// A pending extension and the callers waiting for its response.
 pub(super) struct Extension {
     request: Request,
     callers: Mutex<Vec<Caller<Reply>>>,
 }
 
 impl Extensions {
-    /// Adds a caller to an equal extension. If there is none, this returns a new one, which the caller
-    /// must put in line.
+    /// Adds a caller to an identical pending extension. If there is none, returns a new extension
+    /// that the caller must enqueue.
     pub(super) fn join(&self, request: &Request, caller: Caller<Reply>) -> Option<Arc<Extension>> {
         let mut open = locked(&self.0);
         if let Some(latest) = open.get(&request.token)
@@ -49,12 +49,13 @@ impl Extensions {
         Some(new)
     }
 
-    /// Records that another request of this token has lined up.
+    /// Stops callers from joining this token's extension, because another request is queued behind
+    /// it.
     pub(super) fn close(&self, token: &Token) {
         locked(&self.0).remove(token);
     }
 
-    /// Returns the callers of an extension that is about to begin. Later ones start another.
+    /// Takes the callers of an extension that is about to start. Later callers get a new extension.
     pub(super) fn begin(&self, extension: &Arc<Extension>) -> Vec<Caller<Reply>> {
         let mut open = locked(&self.0);
         let token = &extension.request.token;

@@ -199,7 +199,7 @@ async fn logins_that_count_against_the_host_become_rare() {
     assert_eq!(process.server.logins.load(SeqCst), 4 + 3 + 2 + 4);
     let error = process.lock().await.unwrap_err();
     assert!(!error.kind().is_permanent(), "{error}");
-    let text = "logins pause for up to 5 minutes after this error: store cannot be used";
+    let text = "waiting up to 5 minutes to reconnect after this error: store cannot be used";
     assert!(error.to_string().contains(text), "{error}");
 
     process.server.set(Health::Working);
@@ -253,7 +253,7 @@ async fn few_writes_start_while_commits_hang() {
     assert_eq!(later, 10, "one each minute");
 
     let error = process.lock().await.unwrap_err();
-    assert!(error.to_string().contains("its writes hang"), "{error}");
+    assert!(error.to_string().contains("backing off"), "{error}");
     process.pool.get().await.read(&[]).await.unwrap();
 }
 

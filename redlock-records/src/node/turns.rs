@@ -1,4 +1,4 @@
-//! Keeps the requests about each resource in order, so that no release overtakes its acquire.
+//! Serializes requests per resource, so that a release can't overtake its acquire.
 
 use std::{
     collections::HashMap,
@@ -12,14 +12,14 @@ use futures::{
 };
 use redlock_core::{Resource, locked};
 
-/// The end of the latest request about each resource that has one.
+/// Maps each resource with pending requests to the completion of the most recent one.
 #[derive(Clone, Default)]
 pub(super) struct Turns(Arc<Mutex<HashMap<Resource, End>>>);
 
 /// Resolves when a [`Turn`] is dropped.
 type End = Shared<Receiver<()>>;
 
-/// The place of a request among those about its resources. Dropping it lets the next ones start.
+/// A request's place in line for its resources. Dropping it lets the next requests start.
 pub(super) struct Turn {
     turns: Turns,
     names: Vec<Resource>,
@@ -29,8 +29,8 @@ pub(super) struct Turn {
 }
 
 impl Turns {
-    /// Lines up behind all earlier requests about these resources. It does so for all of them in
-    /// one step, so two requests cannot wait for each other.
+    /// Queues behind all earlier requests for these resources. All the queues are joined
+    /// atomically, so two requests can't deadlock.
     pub(super) fn take(&self, names: &[Resource]) -> Turn {
         let (running, end) = oneshot::channel();
         let end = end.shared();
@@ -49,8 +49,8 @@ impl Turns {
 }
 
 impl Turn {
-    /// Waits until the earlier requests have ended. Even a request that is no longer wanted must do
-    /// so, because the next one waits only for this one.
+    /// Waits for earlier requests to finish. Even a canceled request must do this, because each
+    /// request only waits for its immediate predecessors.
     pub(super) async fn wait(&mut self) {
         join_all(self.earlier.drain(..)).await;
     }

@@ -1,7 +1,8 @@
-//! The rules of a node, without I/O: a request and the store's time go in, and the new [`State`]
-//! of each resource and a reply come out.
+//! The locking rules, free of I/O. Given a request and the store's time, they produce a reply and
+//! each resource's new [`State`].
 //!
-//! [`Operation`] and [`LockNode`](redlock_core::LockNode#queues) state these rules in words.
+//! The rules are specified in the documentation for [`Operation`] and
+//! [`LockNode`](redlock_core::LockNode#queues).
 
 mod clock;
 mod queue;
@@ -18,20 +19,20 @@ pub use self::{
 };
 use crate::time::StoreTime;
 
-/// Why a request gets no vote. Nothing has changed.
+/// The reason a request failed without producing a vote. The state is left unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rejection {
-    /// The kind of the node's error.
+    /// The kind of node error to report.
     pub kind: FailureKind,
-    /// Its cause.
+    /// A description of the cause.
     pub reason: &'static str,
 }
 
-/// Executes a request on the states of its resources, which must be [up to date](State::expire).
+/// Applies a request to its resources' states, which must be [up to date](State::expire).
 ///
 /// # Errors
 ///
-/// A [`Rejection`] if the request cannot be executed.
+/// Returns a [`Rejection`] if the request can't be executed.
 pub fn execute(states: &mut [State], request: &Request, clock: Clock) -> Result<Reply, Rejection> {
     let token = &request.token;
     Ok(match (request.operation, states) {
@@ -51,7 +52,8 @@ pub fn execute(states: &mut [State], request: &Request, clock: Clock) -> Result<
     })
 }
 
-/// Takes all resources, or none. One that the token already holds keeps its expiry.
+/// Acquires all of the resources or none of them. Any that the token already holds keep their
+/// expiry.
 fn acquire(states: &mut [State], request: &Request, ttl: Ttl, clock: Clock) -> Reply {
     let refusal = |state: &State| state.refusal(&request.token, request.ticket, clock);
     let Some(vote) = states.iter().find_map(refusal) else {
@@ -66,7 +68,7 @@ fn acquire(states: &mut [State], request: &Request, ttl: Ttl, clock: Clock) -> R
             .iter_mut()
             .filter(|state| refusal(state).is_some())
             .collect();
-        // A ticket that already waits for one of these resources joins no other queue.
+        // A ticket that is already queued for one of these resources doesn't join other queues.
         if let Some(index) = refusing
             .iter()
             .position(|state| state.queue.contains(ticket))
@@ -86,9 +88,9 @@ fn acquire(states: &mut [State], request: &Request, ttl: Ttl, clock: Clock) -> R
     reply
 }
 
-/// Also increments the counter if it takes the resource.
+/// Like [`acquire`], but also increments the fencing counter if it takes the resource.
 ///
-/// The counter follows the clock, because it can be missing, or out of date after a failover.
+/// The counter tracks the clock, since the stored value may be missing, or stale after a failover.
 fn acquire_fenced(
     state: &mut State,
     request: &Request,
@@ -119,7 +121,7 @@ fn raise_fence(state: &mut State, token: &Token, fence: Fence, clock: Clock) -> 
     Vote::granted().with_fence(counter)
 }
 
-/// Extends the holds of all resources, or of none. It never shortens one.
+/// Extends all of the resources or none of them. A hold is never shortened.
 fn extend(states: &mut [State], token: &Token, ttl: Ttl, clock: Clock) -> Vote {
     if let Some(refusal) = unless_all_held(states, token, clock) {
         return refusal;
@@ -142,8 +144,8 @@ fn release(states: &mut [State], token: &Token, clock: Clock) -> Vote {
     refusal.unwrap_or(Vote::granted())
 }
 
-/// Like [`release`], but stores the request's ticket, and reserves each freed resource for the
-/// first one in its queue.
+/// Like [`release`], but also enqueues the request's ticket and reserves each freed resource for
+/// the first ticket in its queue.
 fn hand_over(states: &mut [State], request: &Request, clock: Clock) -> Vote {
     let refusal = unless_all_held(states, &request.token, clock);
     for state in states {
@@ -162,7 +164,7 @@ fn hand_over(states: &mut [State], request: &Request, clock: Clock) -> Vote {
     refusal.unwrap_or(Vote::granted())
 }
 
-/// Returns a refusal unless the token has all resources. It names another holder, if there is one.
+/// Returns a refusal unless the token holds every resource, identifying the other holder if any.
 fn unless_all_held(states: &[State], token: &Token, clock: Clock) -> Option<Vote> {
     let by_another = states
         .iter()
@@ -171,7 +173,8 @@ fn unless_all_held(states: &[State], token: &Token, clock: Clock) -> Option<Vote
     by_another.or(is_missing.then_some(Vote::not_held()))
 }
 
-/// The counter, or `fence` if that is larger, and at most `limit` ahead of the clock.
+/// Returns the larger of `counter` and `fence`, ignoring a `fence` that is more than `limit` ahead
+/// of the clock.
 fn raised(counter: Option<Fence>, fence: Fence, limit: Duration, now: StoreTime) -> Fence {
     let counter = counter.unwrap_or(counter_at(now));
     let is_plausible = fence <= counter_at(now.after(limit));
@@ -182,19 +185,19 @@ fn raised(counter: Option<Fence>, fence: Fence, limit: Duration, now: StoreTime)
     }
 }
 
-/// Counters count in the unit of the clock.
+/// Converts a time to a counter value. Both are in microseconds.
 fn counter_at(time: StoreTime) -> Fence {
     Fence::new(time.as_micros().unsigned_abs())
 }
 
 const UNSUPPORTED: Rejection = Rejection {
     kind: FailureKind::Unsupported,
-    reason: "the operation is unknown, or has a fence and several resources",
+    reason: "unknown operation, or fencing requested for multiple resources",
 };
 
 const COUNTER_EXHAUSTED: Rejection = Rejection {
     kind: FailureKind::Rejected,
-    reason: "the fence counter is exhausted",
+    reason: "the fencing counter is exhausted",
 };
 
 const DAY: Duration = Duration::from_secs(24 * 3600);

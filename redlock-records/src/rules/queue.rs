@@ -4,32 +4,32 @@ use redlock_core::Ticket;
 
 use crate::time::StoreTime;
 
-/// The tickets of the processes that wait for one resource. They expire together.
+/// The tickets of the processes waiting for a resource. The queue expires as a whole.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Queue {
     tickets: BTreeSet<Ticket>,
-    /// The last microsecond in which the tickets exist.
+    /// The last microsecond before the queue expires.
     until: StoreTime,
 }
 
 impl Queue {
-    /// Creates a queue. It keeps the smallest 1,024 tickets.
+    /// Creates a queue, keeping only the lowest 1,024 tickets.
     pub fn new(tickets: BTreeSet<Ticket>, until: StoreTime) -> Self {
         let tickets = tickets.into_iter().take(MAX_TICKETS).collect();
         Self { tickets, until }
     }
 
-    /// The tickets, in the order in which they are served.
+    /// Returns the tickets in the order they will be served.
     pub const fn tickets(&self) -> &BTreeSet<Ticket> {
         &self.tickets
     }
 
-    /// The last microsecond in which the tickets exist, if there are any.
+    /// Returns the last microsecond before the queue expires, or `None` if it is empty.
     pub fn until(&self) -> Option<StoreTime> {
         (!self.tickets.is_empty()).then_some(self.until)
     }
 
-    /// Repeats on this queue the change that has turned `old` into `new`.
+    /// Returns this queue with the difference between `old` and `new` applied to it.
     #[must_use]
     pub fn with_change(&self, old: &Self, new: &Self) -> Self {
         let removed = &old.tickets - &new.tickets;
@@ -50,7 +50,7 @@ impl Queue {
         }
     }
 
-    /// Stores a ticket. One that is already there only [renews](Self::renew) the queue.
+    /// Adds a ticket. If it's already present, this only [renews](Self::renew) the queue.
     pub(super) fn insert(&mut self, ticket: Ticket, now: StoreTime) {
         let is_new = self.tickets.insert(ticket);
         let is_rejected =
@@ -61,7 +61,7 @@ impl Queue {
         self.renew(now);
     }
 
-    /// Restarts the lifetime, but only every few seconds, so that most polls write nothing.
+    /// Pushes back the queue's expiry, but only every few seconds so that most polls don't write.
     pub(super) fn renew(&mut self, now: StoreTime) {
         if self
             .until()

@@ -3,32 +3,32 @@ use redlock_core::{Fence, KeyState, LockEntry, Resource, Ticket, Token, Vote};
 use super::{clock::Clock, queue::Queue};
 use crate::time::StoreTime;
 
-/// All that a node knows about one resource.
+/// Everything a node knows about a resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
-    /// The part that decides which client holds the resource.
+    /// Determines which client holds the resource.
     pub lock: Lock,
-    /// The part that waiters change. If it is lost, only their order suffers.
+    /// The wait queue. Losing it only affects the order in which waiters are served.
     pub queue: Queue,
 }
 
-/// The holder of a resource, its fence counter and its reservation.
+/// A resource's holder, fencing counter and reservation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lock {
-    /// The token of the holder, and when its lock expires.
+    /// The holder's token and expiry.
     pub hold: Option<Expiring<Token>>,
-    /// The fence counter. It never decreases, and outlives the hold.
+    /// The fencing counter, which never decreases and outlives the hold.
     pub counter: Option<Fence>,
-    /// The ticket of the next holder. There is none while the resource is held.
+    /// The next holder's ticket. Always `None` while the resource is held.
     pub reservation: Option<Expiring<Ticket>>,
 }
 
-/// A value that exists for a limited time.
+/// A value with an expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expiring<T> {
     /// The value.
     pub value: T,
-    /// The last microsecond in which it exists.
+    /// The last microsecond before the value expires.
     pub until: StoreTime,
 }
 
@@ -39,30 +39,30 @@ impl<T> Expiring<T> {
 }
 
 impl State {
-    /// Removes what has expired. All other methods expect that this has been done.
+    /// Removes anything that has expired. This must be called before any other method.
     pub fn expire(&mut self, now: StoreTime) {
         self.lock.hold.take_if(|hold| hold.until < now);
         self.lock.reservation.take_if(|next| next.until < now);
         self.queue.expire(now);
     }
 
-    /// The token that holds the resource.
+    /// Returns the holder's token, if any.
     pub fn holder(&self) -> Option<&Token> {
         self.lock.hold.as_ref().map(|hold| &hold.value)
     }
 
-    /// The ticket that has the reservation.
+    /// Returns the ticket that the resource is reserved for, if any.
     pub fn reserved_for(&self) -> Option<Ticket> {
         self.lock.reservation.map(|next| next.value)
     }
 
-    /// Whether an acquire with this ticket would take the resource.
+    /// Returns `true` if an acquire with this ticket would take the resource.
     pub fn is_free_for(&self, ticket: Option<Ticket>) -> bool {
         let can_claim = |next| ticket.is_some_and(|ticket| ticket <= next);
         self.lock.hold.is_none() && self.reserved_for().is_none_or(can_claim)
     }
 
-    /// The answer to [`LockNode::inspect`](redlock_core::LockNode::inspect).
+    /// Returns the response for [`LockNode::inspect`](redlock_core::LockNode::inspect).
     pub fn inspect(&self, clock: Clock) -> KeyState {
         match (&self.lock.hold, self.reserved_for()) {
             (Some(hold), _) => KeyState::held(hold.value.clone(), clock.remaining(hold.until)),
@@ -71,7 +71,8 @@ impl State {
         }
     }
 
-    /// The entry for [`LockNode::list`](redlock_core::LockNode::list), unless the resource is free.
+    /// Returns the entry for [`LockNode::list`](redlock_core::LockNode::list), or `None` if the
+    /// resource is free.
     pub fn entry(&self, resource: Resource, clock: Clock) -> Option<LockEntry> {
         let hold = self.lock.hold.as_ref();
         let remaining = hold.and_then(|hold| clock.remaining(hold.until));
@@ -79,7 +80,7 @@ impl State {
         (!self.is_free_for(None)).then(|| entry.with_waiting(self.queue.tickets().len()))
     }
 
-    /// Removes a ticket. If it had the reservation, that passes to the next one.
+    /// Removes a ticket, passing its reservation (if any) to the next in line.
     pub fn leave(&mut self, ticket: Ticket, now: StoreTime) {
         self.queue.remove(ticket);
         if self.reserved_for() == Some(ticket) {
@@ -87,14 +88,15 @@ impl State {
         }
     }
 
-    /// Deletes everything but the counter, and returns the token of the holder.
+    /// Clears everything except the fencing counter and returns the former holder's token.
     pub fn reset(&mut self) -> Option<Token> {
         self.queue = Queue::default();
         self.lock.reservation = None;
         self.lock.hold.take().map(|hold| hold.value)
     }
 
-    /// Returns a refusal if another token holds the resource, or an earlier ticket has the reservation.
+    /// Returns a refusal if the resource is held by another token or reserved for an earlier
+    /// ticket.
     pub(super) fn refusal(
         &self,
         token: &Token,
@@ -118,26 +120,26 @@ impl State {
         match self.lock.reservation.take() {
             Some(next) if next.value == ticket => self.queue.renew(now),
             Some(displaced) => self.queue.insert(displaced.value, now),
-            // A lock has expired, so the waiters that are still alive will send their tickets again.
+            // No reservation means a lock expired. Waiters that are still alive will rejoin.
             None => self.queue = Queue::default(),
         }
         self.queue.remove(ticket);
     }
 
-    /// Stores a ticket, unless it has the reservation.
+    /// Enqueues a ticket, unless the resource is already reserved for it.
     pub(super) fn join(&mut self, ticket: Ticket, now: StoreTime) {
         if self.reserved_for() != Some(ticket) {
             self.queue.insert(ticket, now);
         }
     }
 
-    /// Reserves a resource without a holder for the first ticket, if there is one.
+    /// Reserves an unheld resource for the first ticket in the queue, if any.
     pub(super) fn pass_on(&mut self, now: StoreTime) {
         let reserve = |next: Ticket| Expiring::new(next, now.after(next.reservation()));
         self.lock.reservation = self.queue.pop().map(reserve);
     }
 
-    /// The numbers of the tickets in the queue and the reservation.
+    /// Returns the numbers of all queued tickets and the reserved one.
     pub(super) fn ticket_numbers(&self) -> impl Iterator<Item = u64> {
         let tickets = self.queue.tickets().iter().copied();
         tickets.chain(self.reserved_for()).map(Ticket::number)
