@@ -64,7 +64,7 @@ async fn a_foreign_table_is_not_changed() {
             INSERT INTO redlocks VALUES (1, 2, 3)"
         );
         server.sql(&create).unwrap();
-        assert_misconfigured(&server.url(), "the table redlocks has other columns").await;
+        assert_misconfigured(&server.url(), "the table redlocks has unexpected columns").await;
         assert_eq!(server.sql("SELECT * FROM redlocks").unwrap(), "1|2|3");
     }
 }
