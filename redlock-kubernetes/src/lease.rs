@@ -1,8 +1,8 @@
-//! A record as a Lease.
+//! Converts between records and Leases.
 //!
-//! An annotation has the data of the record, and only they decide which client holds a lock. The spec
-//! repeats the holder for `kubectl get lease`. A label marks the Lease as ours, and lets one request
-//! select several Leases by their names.
+//! The record's data is stored in an annotation, which alone determines who holds the lock. The
+//! spec only mirrors the holder so that it shows up in `kubectl get lease`. A label marks the Lease
+//! as ours and lets a single request select multiple Leases by name.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,7 @@ use redlock_records::{OldRecord, Record, RecordHolder, RecordKey, StoreTime};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// The label whose value is the name of the Lease.
+/// The label that holds the Lease's own name.
 pub(crate) const KEY: &str = "redlocks/key";
 const DATA: &str = "redlocks/record";
 const KEEP_UNTIL: &str = "redlocks/keep-until";
@@ -45,19 +45,20 @@ pub(crate) struct LeaseList {
 
 #[derive(Deserialize)]
 pub(crate) struct ListMetadata {
-    /// Selects the next page. It is empty on the last one.
+    /// The continuation token for the next page, or an empty string on the last page.
     #[serde(default, rename = "continue")]
     pub(crate) next_page: String,
 }
 
 impl Lease {
-    /// The key of its record. `None` if the Lease belongs to another program.
+    /// Returns the record's key, or `None` if the Lease belongs to another application.
     pub(crate) fn key(&self) -> Option<RecordKey> {
         let Metadata { name, labels, .. } = &self.metadata;
         RecordKey::parse(labels.get(KEY).filter(|key| *key == name)?)
     }
 
-    /// Returns the key, the data and the version of its record, unless it belongs to another program.
+    /// Returns the record's key, data and version, or `None` if the Lease belongs to another
+    /// application.
     pub(crate) fn into_record(mut self) -> Option<(RecordKey, Vec<u8>, String)> {
         let key = self.key()?;
         let data = self.metadata.annotations.remove(DATA).unwrap_or_default();
@@ -65,14 +66,14 @@ impl Lease {
         Some((key, data.into_bytes(), version))
     }
 
-    /// Whether the sweep may delete it.
+    /// Returns `true` if a sweep may delete this Lease.
     pub(crate) fn is_due(&self, now: StoreTime) -> bool {
         let keep_until = self.metadata.annotations.get(KEEP_UNTIL);
         let keep_until = keep_until.and_then(|micros| micros.parse().ok());
         keep_until.is_some_and(|micros| StoreTime::from_micros(micros) < now)
     }
 
-    /// The body of a request that deletes it only if it has not changed.
+    /// Builds a request body that deletes this Lease only if it is unchanged.
     pub(crate) fn deletion(&self) -> Value {
         let Metadata {
             uid,
@@ -83,10 +84,10 @@ impl Lease {
     }
 }
 
-/// The body of a request that creates the Lease of a record, or replaces that of the `old` one.
+/// Builds a request body that creates a Lease for `new`, or replaces the one holding `old`.
 ///
-/// With only a stale `resourceVersion`, the server would create a Lease that has been deleted since.
-/// So an update also sends the UID.
+/// Updates include the UID because, given only a stale `resourceVersion`, the server would recreate
+/// a Lease that has since been deleted.
 pub(crate) fn replacement(old: Option<&OldRecord>, new: &Record, now: StoreTime) -> Value {
     let version = old.and_then(|old| old.version()?.split_once(' '));
     let (uid, resource_version) = version.unzip();
@@ -112,7 +113,7 @@ fn spec(holder: &RecordHolder, now: StoreTime) -> Value {
     let now = UNIX_EPOCH + Duration::from_micros(now.as_micros().unsigned_abs());
     json!({
         "holderIdentity": holder.name,
-        // The server accepts only these values.
+        // The server rejects values outside this range.
         "leaseDurationSeconds": seconds.clamp(1, i32::MAX.into()),
         "renewTime": humantime::format_rfc3339_micros(now).to_string(),
     })

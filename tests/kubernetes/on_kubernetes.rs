@@ -90,22 +90,10 @@ async fn the_files_of_the_account_are_checked_and_read_again() {
     let guard = client(&server, server.namespace()).lock("r").await.unwrap();
 
     fs::write(&token, "wrong-secret").unwrap();
-    assert_fails(
-        &server,
-        server.namespace(),
-        &["a"],
-        "does not accept the login",
-    )
-    .await;
+    assert_fails(&server, server.namespace(), &["a"], "authentication failed").await;
     guard.extend(2 * HOUR).await.unwrap_err();
     fs::write(&token, "two\nsecret lines").unwrap();
-    assert_fails(
-        &server,
-        server.namespace(),
-        &["a"],
-        "token\" of the service account",
-    )
-    .await;
+    assert_fails(&server, server.namespace(), &["a"], "token\": No such file").await;
     fs::write(
         &token,
         server.admin().new_token(server.namespace()).unwrap() + "\n",
@@ -124,13 +112,7 @@ async fn the_files_of_the_account_are_checked_and_read_again() {
     )
     .await;
     fs::write(&authority, "").unwrap();
-    assert_fails(
-        &server,
-        server.namespace(),
-        &["a"],
-        "contains no certificate",
-    )
-    .await;
+    assert_fails(&server, server.namespace(), &["a"], "no certificates found").await;
 }
 
 #[tokio::test]
@@ -139,7 +121,7 @@ async fn a_missing_permission_is_named_and_a_leader_needs_only_three() {
     let server = Kubernetes::shared().unwrap();
     let account = format!("system:serviceaccount:{}:scheduler", server.namespace());
     let missing =
-        |verb| format!("{account} may not `{verb}` Leases in this namespace: bind the Role");
+        |verb| format!("{account} is not allowed to `{verb}` Leases in this namespace: bind it");
     for (verbs, verb) in [(&["list"], "get"), (&["get"], "create")] {
         server.allow_only(verbs).unwrap();
         assert_fails(&server, server.namespace(), &["a"], &missing(verb)).await;
@@ -229,7 +211,7 @@ async fn problems_of_the_namespace_are_named() {
     );
 
     for (namespace, phrase) in [
-        ("full", "no quota for another Lease"),
+        ("full", "Lease quota is exhausted"),
         ("ending", "the namespace is being deleted"),
         ("missing", "the namespace does not exist"),
     ] {
@@ -254,7 +236,7 @@ async fn a_lease_of_another_program_is_named_and_never_changed() {
         .admin()
         .create_lease(server.namespace(), &metadata)
         .unwrap();
-    let phrase = format!("the Lease {key} lacks the label");
+    let phrase = format!("the Lease {key} belongs to another application");
     assert_fails(&server, server.namespace(), &["r"], &phrase).await;
     assert_fails(&server, server.namespace(), &["a", "r"], &phrase).await;
     let reset = client(&server, server.namespace())

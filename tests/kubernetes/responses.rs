@@ -97,14 +97,18 @@ async fn each_failure_has_a_clear_error_without_the_message_of_the_server() {
     let quoting = r#"{"message": "denied: held,secret,5", "metadata": "secret"}"#;
     for (status, kind, phrase) in [
         ("429 Too Many Requests", Rejected, "is overloaded (429"),
-        ("500 Internal Server Error", Rejected, "has failed"),
-        ("503 Service Unavailable", Rejected, "has failed"),
+        ("500 Internal Server Error", Rejected, "internal error"),
+        ("503 Service Unavailable", Rejected, "internal error"),
         ("422 Unprocessable Entity", Rejected, "admission policies"),
-        ("401 Unauthorized", Rejected, "does not accept the login"),
+        ("401 Unauthorized", Rejected, "authentication failed"),
         ("403 Forbidden", Rejected, "admission policies"),
-        ("404 Not Found", Misconfigured, "the server has no Leases"),
+        (
+            "404 Not Found",
+            Misconfigured,
+            "the Lease API was not found",
+        ),
         ("409 Conflict", Rejected, "(409 Conflict)"),
-        ("200 OK", Protocol, "contains no Lease"),
+        ("200 OK", Protocol, "is not a Lease"),
     ] {
         let (node, _) = serve(move |_| response(status, quoting)).await;
         let error = acquire(&node).await;
@@ -122,7 +126,7 @@ async fn a_missing_permission_is_an_outage_whose_error_names_the_verb_and_the_ro
     let error = acquire(&node).await;
     assert_eq!(error.kind(), FailureKind::Forbidden, "{error}");
     assert!(!error.kind().is_permanent(), "{error}");
-    let advice = "may not `get` Leases in this namespace: bind the Role `redlocks`";
+    let advice = "not allowed to `get` Leases in this namespace: bind it to the `redlocks` Role";
     assert!(error.to_string().contains(advice), "{error}");
 }
 
