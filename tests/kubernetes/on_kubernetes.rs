@@ -93,7 +93,8 @@ async fn the_files_of_the_account_are_checked_and_read_again() {
     assert_fails(&server, server.namespace(), &["a"], "authentication failed").await;
     guard.extend(2 * HOUR).await.unwrap_err();
     fs::write(&token, "two\nsecret lines").unwrap();
-    assert_fails(&server, server.namespace(), &["a"], "token\": No such file").await;
+    let phrase = format!("cannot load service account file {token:?}");
+    assert_fails(&server, server.namespace(), &["a"], &phrase).await;
     fs::write(
         &token,
         server.admin().new_token(server.namespace()).unwrap() + "\n",
