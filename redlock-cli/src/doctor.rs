@@ -1,4 +1,4 @@
-//! `doctor`: checks the nodes, and explains problems.
+//! The `doctor` subcommand, which checks the nodes and explains any problems.
 
 mod checks;
 mod database;
@@ -45,7 +45,7 @@ pub(crate) async fn doctor(common: &Common, args: &Doctor) -> Result<Outcome, Ou
     let count = nodes.len();
     let noun = if count == 1 { "node" } else { "nodes" };
     lines.push(format!(
-        "{count} {noun}, {needed} needed, {usable} can be used"
+        "{count} {noun}, {usable} usable, {needed} needed for a quorum"
     ));
     lines.extend(about(None, &findings).map(Finding::line));
 
@@ -74,7 +74,7 @@ pub(crate) async fn doctor(common: &Common, args: &Doctor) -> Result<Outcome, Ou
         .detail("findings", findings))
 }
 
-/// Queries all nodes at the same time.
+/// Queries all nodes concurrently.
 async fn read_nodes(
     common: &Common,
     args: &Doctor,
@@ -119,7 +119,7 @@ fn is_usable(node: &NodeInfo, findings: &[Finding]) -> bool {
     about(Some(&node.label), findings).all(|finding| finding.open_severity() != Severity::Problem)
 }
 
-/// The findings about the node with this label, or with `None` those about all nodes.
+/// Returns the findings for the node with this label, or the deployment-wide findings for `None`.
 fn about<'a>(label: Option<&str>, findings: &'a [Finding]) -> impl Iterator<Item = &'a Finding> {
     findings
         .iter()

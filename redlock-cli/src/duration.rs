@@ -1,4 +1,4 @@
-//! Durations on the command line and in the output.
+//! Duration parsing and formatting.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     let has_no_unit = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     if has_no_unit {
         return Err(format!(
-            "a duration needs a unit: {text}s for seconds, {text}ms for milliseconds"
+            "missing unit: use {text}s for seconds, {text}ms for milliseconds"
         ));
     }
     humantime::parse_duration(text)
-        .map_err(|error| format!("{error}; a duration looks like 500ms, 10s or \"1m 30s\""))
+        .map_err(|error| format!("{error}; expected a duration such as 500ms, 10s or \"1m 30s\""))
 }
 
 /// Formats a duration for a message, in whole milliseconds.
@@ -19,7 +19,7 @@ pub(crate) fn display(duration: Duration) -> String {
     humantime::format_duration(Duration::from_millis(as_millis(duration))).to_string()
 }
 
-/// Converts a duration for JSON.
+/// Converts a duration to milliseconds for JSON output.
 pub(crate) fn as_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -39,7 +39,7 @@ mod tests {
         }
         for invalid in ["", "s", "10 lightyears", "-1s", "99999999999999999999s"] {
             let error = parse(invalid).unwrap_err();
-            assert!(error.contains("looks like 500ms"), "{invalid}: {error}");
+            assert!(error.contains("such as 500ms"), "{invalid}: {error}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! What `doctor` finds, and the names by which `--accept` refers to it: [`Finding`] and [`Kind`].
+//! The findings that `doctor` reports, and the names that identify them in `--accept`.
 
 use anstyle::{AnsiColor, Style};
 use clap::ValueEnum;
@@ -18,7 +18,7 @@ pub(crate) struct Finding {
 }
 
 impl Finding {
-    /// A finding that the user has not accepted.
+    /// Creates a finding that has not been accepted.
     pub(crate) const fn new(kind: Kind, node: Option<String>, text: String) -> Self {
         Self {
             kind,
@@ -37,7 +37,7 @@ impl Finding {
         }
     }
 
-    /// Formats the finding with colours. They are removed if the output is not a terminal.
+    /// Formats the finding with ANSI colors, which are stripped if the output is not a terminal.
     pub(crate) fn line(&self) -> String {
         let style = match self.open_severity() {
             Severity::Problem => AnsiColor::Red.on_default().bold(),
@@ -64,7 +64,7 @@ impl Finding {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Severity {
-    /// The node cannot vote, or its votes are worthless.
+    /// The node cannot vote, or its votes cannot be trusted.
     Problem,
     /// Two clients may hold the same lock, or locks are slower than necessary.
     Risk,
@@ -72,7 +72,7 @@ pub(crate) enum Severity {
     Note,
 }
 
-/// What a finding is about. The name in the output and for `--accept` is that of the variant, as in
+/// The type of a finding. The report and `--accept` use the variant name in kebab case, such as
 /// `no-persistence`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
@@ -108,7 +108,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Whether a quarantine removes this risk.
+    /// Returns `true` if a restart quarantine eliminates this risk.
     pub(crate) const fn is_about_restarts(self) -> bool {
         matches!(
             self,
@@ -116,7 +116,7 @@ impl Kind {
         )
     }
 
-    /// The risk that a node [reports](redlocks::node::NodeInfo::risks) under this name.
+    /// Looks up a risk by the name that a node [reports](redlocks::node::NodeInfo::risks).
     pub(crate) fn of_node_risk(name: &str) -> Option<Self> {
         Self::parse_risk(&name.replace('_', "-")).ok()
     }
@@ -133,7 +133,7 @@ impl Kind {
             }
             risks.push(name_of(kind));
         }
-        Err(format!("the risks are {}", risks.join(", ")))
+        Err(format!("expected one of: {}", risks.join(", ")))
     }
 
     fn severity(self) -> Severity {

@@ -1,4 +1,4 @@
-//! `sql`, `completions` and `manual`: texts that need no server.
+//! The `sql`, `completions` and `manual` subcommands, which generate text without connecting.
 
 use std::{fs, io};
 
@@ -27,7 +27,7 @@ pub(crate) fn sql(common: &Common) -> Result<Outcome, Outcome> {
         return Ok(generated(sql.as_bytes()));
     }
     Err(Outcome::usage(
-        "only PostgreSQL and MySQL need SQL: add --node postgres://… or mysql://…",
+        "setup SQL requires a PostgreSQL or MySQL node: add --node postgres://… or mysql://…",
     ))
 }
 

@@ -1,4 +1,4 @@
-//! `lock`, `unlock` and `extend`: locks that outlive this process.
+//! The `lock`, `unlock` and `extend` subcommands, which manage locks that outlive this process.
 
 use std::{ffi::OsStr, io, time::Duration};
 
@@ -17,7 +17,8 @@ use crate::{
     signals::Signals,
 };
 
-/// Acquires a lock and prints its token. The caller must print an `Err`, but not an `Ok`.
+/// Acquires a lock and prints its token. An `Ok` outcome has already been printed, whereas the
+/// caller is responsible for printing an `Err`.
 pub(crate) async fn lock(common: &Common, args: &Lock) -> Result<Outcome, Outcome> {
     let mut builder = builder(common, args.ttl)?.renewal(Renewal::off());
     if let Some(owner) = &args.owner {
@@ -71,7 +72,7 @@ pub(crate) async fn lock(common: &Common, args: &Lock) -> Result<Outcome, Outcom
     Ok(outcome)
 }
 
-/// The options with which `lock` and `run` acquire a lock.
+/// Acquisition options shared by `lock` and `run`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LockRequest<'a> {
     pub(crate) name: &'a str,
@@ -81,7 +82,7 @@ pub(crate) struct LockRequest<'a> {
     pub(crate) wait: Option<Duration>,
 }
 
-/// Acquires a lock. If another client holds it, the error names that client.
+/// Acquires a lock. If it is contended, the error identifies the holder.
 pub(crate) async fn acquire(redlock: &Redlock, request: LockRequest<'_>) -> Result<Guard, Outcome> {
     let name = request.name;
     let lock = redlock.lock(name);
@@ -177,14 +178,14 @@ fn read_token(argument: &OsStr, mut stdin: impl io::Read) -> Result<Token, Strin
         stdin
             .read_to_end(&mut bytes)
             .map_err(|error| format!("could not read a token from standard input: {error}"))?;
-        // Tokens of other clients may contain any bytes, so only one line break is removed.
+        // Other clients' tokens may contain arbitrary bytes, so strip only one trailing newline.
         if bytes.ends_with(LINE_BREAK) {
             bytes.truncate(bytes.len() - LINE_BREAK.len());
         }
     } else if let Some(name) = argument.to_str().and_then(|text| text.strip_prefix("env:")) {
         let value = std::env::var_os(name);
         bytes = value
-            .ok_or_else(|| format!("the variable {name} is not set"))?
+            .ok_or_else(|| format!("environment variable {name} is not set"))?
             .into_encoded_bytes();
     }
     Token::from_bytes(bytes).map_err(|error| error.to_string())

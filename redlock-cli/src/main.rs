@@ -28,8 +28,8 @@ use self::{
 
 fn main() -> process::ExitCode {
     let Cli { common, command } = Cli::parse();
-    // rustls cannot choose if a build has two providers. This fails only if one is installed
-    // already.
+    // rustls cannot pick a default when two crypto providers are compiled in. Installing one only
+    // fails if a default has already been set.
     #[allow(
         deprecated,
         reason = "ring has no post-quantum algorithms, but is the simpler static build"

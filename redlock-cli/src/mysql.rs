@@ -1,4 +1,4 @@
-//! Applies the options of the command to a MySQL URL.
+//! Applies the CLI's TLS options to a MySQL URL.
 
 use std::error::Error;
 
@@ -7,14 +7,14 @@ use url::Url;
 
 use crate::args::Common;
 
-/// Returns the store for a URL, with the files of `--cacert`, `--cert` and `--key`.
+/// Opens the store for a URL, using the files passed to `--cacert`, `--cert` and `--key`.
 pub(crate) fn store(common: &Common, url: &str) -> Result<MySqlStore, Box<dyn Error>> {
     let Ok(mut url) = Url::parse(url) else {
-        // The store explains the form of a URL.
+        // Let the store reject the URL, since its error describes the expected format.
         return Ok(MySqlStore::open(url)?);
     };
     if common.cacert.is_some() && !verifies_server(&url) {
-        return Err("--cacert needs `ssl-mode=verify_identity` in the MySQL URL".into());
+        return Err("--cacert requires `ssl-mode=verify_identity` in the MySQL URL".into());
     }
     for (parameter, file) in [
         ("ssl-ca", &common.cacert),
@@ -24,14 +24,15 @@ pub(crate) fn store(common: &Common, url: &str) -> Result<MySqlStore, Box<dyn Er
         if let Some(file) = file {
             let path = file
                 .to_str()
-                .ok_or_else(|| format!("the path {file:?} is not UTF-8"))?;
+                .ok_or_else(|| format!("the path {file:?} is not valid UTF-8"))?;
             url.query_pairs_mut().append_pair(parameter, path);
         }
     }
     Ok(MySqlStore::open(url)?)
 }
 
-/// Whether the driver checks the server's certificate. In other modes, it ignores the authority.
+/// Returns `true` if the URL's SSL mode verifies the server's certificate. In other modes, the
+/// driver ignores the CA certificate.
 fn verifies_server(url: &Url) -> bool {
     let modes = url
         .query_pairs()

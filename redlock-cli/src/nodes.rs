@@ -1,4 +1,4 @@
-//! The nodes given on the command line or in the environment.
+//! Builds nodes from command-line options and environment variables.
 
 use std::{env, fmt::Display, fs, path::Path, time::Duration};
 
@@ -18,22 +18,22 @@ use redlocks::{
 
 use crate::{args::Common, mysql, outcome::Outcome};
 
-/// The URL of a node, with the certificates for TLS.
+/// A node's parsed URL and TLS certificates.
 pub(crate) enum NodeConfig {
     Redis(Box<RedisConfig>),
     Postgres(Box<PostgresConfig>),
     Records(RecordsConfig),
 }
 
-/// A node for any store of records.
+/// The configuration of a node backed by a record store.
 pub(crate) struct RecordsConfig {
-    /// Without the strict setting.
+    /// The node, before `--strict` is applied.
     pub(crate) node: RecordNode,
     /// The SQL that creates the store's table, if it has one.
     pub(crate) setup_sql: Option<String>,
 }
 
-/// Reads the URL of each node. Its scheme selects the kind of server.
+/// Parses each node's URL, selecting the backend by its scheme.
 pub(crate) fn configs(common: &Common) -> Result<Vec<NodeConfig>, Outcome> {
     let certificates = certificates(common)?;
     let mut configs = Vec::new();
@@ -63,7 +63,7 @@ pub(crate) fn configs(common: &Common) -> Result<Vec<NodeConfig>, Outcome> {
     Ok(configs)
 }
 
-/// Returns a node without a quarantine and without the strict setting.
+/// Creates a Redis node without applying `--quarantine` or `--strict`.
 pub(crate) fn redis_node(config: RedisConfig, timeout: Duration) -> Result<RedisNode, Outcome> {
     let node = RedisNode::new(config).map_err(Outcome::usage)?;
     Ok(node
@@ -89,7 +89,7 @@ pub(crate) fn postgres_node(
     config: PostgresConfig,
     timeout: Duration,
 ) -> Result<PostgresNode, Outcome> {
-    // An operator may point the command at any database, and often logs in as a superuser.
+    // Operators may point the CLI at any database, and often connect as a superuser.
     let config = config
         .reject_untrusted_roles()
         .connect_timeout(connect_timeout(timeout))
@@ -97,7 +97,8 @@ pub(crate) fn postgres_node(
     PostgresNode::new(config).map_err(Outcome::usage)
 }
 
-/// Applies `--strict` to a PostgreSQL node. It has no quarantine, because its locks are on disk.
+/// Applies `--strict` to a PostgreSQL node. Its locks are stored on disk, so it needs no
+/// quarantine.
 pub(crate) fn with_strict(common: &Common, config: PostgresConfig) -> PostgresConfig {
     if common.strict {
         config.strict()
@@ -106,16 +107,16 @@ pub(crate) fn with_strict(common: &Common, config: PostgresConfig) -> PostgresCo
     }
 }
 
-/// Applies `--strict` to a node on records. It has no quarantine either.
+/// Applies `--strict` to a record store node. As with PostgreSQL, there is no quarantine.
 pub(crate) fn record_node(common: &Common, node: RecordNode) -> RecordNode {
     if common.strict { node.strict() } else { node }
 }
 
-/// Returns a builder with the nodes, for locks with this TTL.
+/// Returns a builder configured with the nodes and the given TTL.
 pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, Outcome> {
     let timeout = timeout(common, ttl);
     let mut builder = Redlock::builder().ttl(ttl);
-    // The library's default depends on the store.
+    // Only override the timeout on request, because the library's default varies by backend.
     if let Some(timeout) = common.node_timeout {
         builder = builder.node_timeout(timeout);
     }
@@ -126,8 +127,8 @@ pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, 
                 builder.node(with_safety_settings(common, node)?)
             }
             NodeConfig::Postgres(config) => {
-                // Cron starts many commands at once, and their listeners would take the connections
-                // of the application.
+                // Cron can start many CLI processes simultaneously, and their `LISTEN` connections
+                // would use up slots that the application needs.
                 let config = with_strict(common, *config).without_notifications();
                 builder.node(postgres_node(config, timeout)?)
             }
@@ -137,28 +138,29 @@ pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, 
     Ok(builder.key_prefix(common.key_prefix.as_deref().unwrap_or_default()))
 }
 
-/// The TTL for commands that do not take one. It is at least four times the timeout, if a
-/// quarantine allows that.
+/// Returns the TTL for subcommands that don't take one. It is at least four times the node timeout,
+/// unless `--quarantine` sets a lower limit.
 pub(crate) fn default_ttl(common: &Common) -> Duration {
     let ttl = DEFAULT_TTL.max(common.node_timeout.unwrap_or_default().saturating_mul(4));
     common.quarantine.map_or(ttl, |longest| ttl.min(longest))
 }
 
-/// How long a server of Redis or PostgreSQL may take to answer.
+/// Returns the response timeout for Redis and PostgreSQL nodes.
 pub(crate) fn timeout(common: &Common, ttl: Duration) -> Duration {
     common
         .node_timeout
         .unwrap_or_else(|| MAX_DEFAULT_TIMEOUT.min(ttl / 4))
 }
 
-/// How long a node may take to connect, if it may take `timeout` to answer.
+/// Derives the connect timeout from the response timeout.
 pub(crate) fn connect_timeout(timeout: Duration) -> Duration {
     timeout.max(MIN_CONNECT_TIMEOUT)
 }
 
 /// Waits for nodes that are slower than the majority, but no longer than [`TIME_FOR_SLOW_NODES`].
 pub(crate) async fn wait_for_slow_nodes(redlock: &Redlock) {
-    // The result is already known, so a node that hangs must not delay it. Its keys expire.
+    // The result is already known, so an unresponsive node must not delay it. Any keys left on that
+    // node will expire.
     redlock.flush(TIME_FOR_SLOW_NODES).await;
 }
 
@@ -169,13 +171,13 @@ fn urls(common: &Common) -> Result<Vec<String>, Outcome> {
     }
     let value = env::var_os("REDLOCK_NODES").unwrap_or_default();
     let Some(value) = value.to_str() else {
-        let message = "REDLOCK_NODES is not UTF-8: write other bytes of a URL as %XX";
+        let message = "REDLOCK_NODES is not valid UTF-8: percent-encode the invalid bytes";
         return Err(Outcome::usage(message));
     };
     let urls = value.into_urls();
     if urls.is_empty() {
         return Err(Outcome::usage(
-            "no nodes were given: use --node URL, or set REDLOCK_NODES",
+            "no nodes configured: use --node URL or set REDLOCK_NODES",
         ));
     }
     Ok(urls)
@@ -225,7 +227,7 @@ fn certificates(common: &Common) -> Result<Option<TlsCertificates>, Outcome> {
         (None, None) => None,
         _ => {
             return Err(Outcome::usage(
-                "a client certificate needs both --cert and --key",
+                "a client certificate requires both --cert and --key",
             ));
         }
     };
@@ -246,14 +248,15 @@ fn read_pem(path: &Path) -> Result<Vec<u8>, Outcome> {
     }
 }
 
-/// The TTL that `unlock` assumes, since it does not know the real one. It is long enough to give
-/// each store its full default node timeout.
+/// The TTL that `unlock` assumes, since it doesn't know the real one. It is long enough for every
+/// backend to get its full default node timeout.
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
 
 /// The upper bound of the default node timeout on Redis and PostgreSQL, as in the library.
 const MAX_DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The library's default. Connecting takes several round trips: TCP, TLS, login and the checks.
+/// Matches the library's default. Connecting takes multiple round trips, for TCP, TLS,
+/// authentication and the server checks.
 const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long to wait for slow nodes before exiting, enough to connect within one continent.

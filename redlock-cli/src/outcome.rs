@@ -1,4 +1,4 @@
-//! The result of a command: [`Outcome`] and [`ExitCode`].
+//! Subcommand results, their exit codes, and how they are printed.
 
 use std::io::{self, Write};
 
@@ -41,13 +41,13 @@ pub(crate) struct Outcome {
     pub(crate) exit_code: ExitCode,
     /// Text for standard output. It is not part of the JSON object.
     output: String,
-    /// The JSON object, without the exit code. As text, only its `message` is printed, on standard
-    /// error.
+    /// The JSON fields, excluding the exit code. In text mode, only `message` is printed, and it
+    /// goes to standard error.
     fields: Map<String, Value>,
 }
 
 impl Outcome {
-    /// `name` is the value of `outcome` in the JSON object.
+    /// Creates an outcome whose JSON `outcome` field is `name`.
     pub(crate) fn new(exit_code: ExitCode, name: &'static str) -> Self {
         Self {
             exit_code,
@@ -67,7 +67,7 @@ impl Outcome {
 
     pub(crate) fn interrupted(signal: i32) -> Self {
         Self::new(ExitCode::by_signal(signal), "interrupted")
-            .message(format!("ended by signal {signal}"))
+            .message(format!("interrupted by signal {signal}"))
             .detail("signal", signal)
     }
 
@@ -96,8 +96,8 @@ impl Outcome {
         self
     }
 
-    /// If Ctrl-C ended the command, ends this process by SIGINT, too. Otherwise, a shell would
-    /// continue its script or loop.
+    /// Terminates this process with SIGINT if the command was interrupted by Ctrl-C. After a normal
+    /// exit, the calling shell would carry on with its script or loop.
     #[cfg(unix)]
     pub(crate) fn end_by_interrupt(&self) {
         use std::{os::unix::process::CommandExt, process::Command};
@@ -137,8 +137,8 @@ impl Outcome {
         }
     }
 
-    /// Returns the JSON object in one line. In addition to the rules of JSON, it escapes all
-    /// characters that a terminal may interpret.
+    /// Serializes the outcome as a single line of JSON. Any character that a terminal might
+    /// interpret is escaped, even where JSON doesn't require it.
     fn to_json_line(&self) -> String {
         let mut fields = self.fields.clone();
         fields.insert("exit_code".into(), self.exit_code.0.into());
@@ -183,7 +183,7 @@ impl From<Error> for Outcome {
     }
 }
 
-/// Converts each node's answer to JSON.
+/// Converts each node's response to JSON.
 pub(crate) fn responses_to_json(report: &Report) -> Value {
     let nodes = report.nodes().iter().map(|node| {
         let answer = match node.answer() {
@@ -205,11 +205,11 @@ pub(crate) fn responses_to_json(report: &Report) -> Value {
 /// Prints a message on standard error. Errors are ignored, because there is nowhere to report them.
 pub(crate) fn print_message(message: impl std::fmt::Display) {
     let message = single_line(&message.to_string(), MAX_MESSAGE);
-    // Write the line at once, so that the output of a child process does not split it.
+    // Use a single write, so that a child's output cannot be interleaved with the line.
     let _ = anstream::stderr().write_all(format!("redlock: {message}\n").as_bytes());
 }
 
-/// Escapes control characters, and cuts the text off after `max_chars` characters.
+/// Escapes control characters and truncates the text to `max_chars` characters.
 pub(crate) fn single_line(text: &str, max_chars: usize) -> String {
     let mut line = String::new();
     for (index, c) in text.chars().enumerate() {
@@ -226,7 +226,7 @@ pub(crate) fn single_line(text: &str, max_chars: usize) -> String {
     line
 }
 
-/// The maximum length of a message, which may contain errors of many nodes.
+/// The maximum length of a message, which may include errors from many nodes.
 pub(crate) const MAX_MESSAGE: usize = 2000;
 
 /// The maximum length of a finding about one node.

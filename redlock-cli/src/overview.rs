@@ -1,5 +1,5 @@
-//! Turns the keys on the nodes into what the user has named: locks, semaphores, reader-writer locks
-//! and scheduled jobs.
+//! Groups raw keys from the nodes into the objects that users know by name: locks, semaphores,
+//! reader-writer locks and scheduled jobs.
 
 use std::{
     cmp::Reverse,
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::duration::as_millis;
 
-/// The keys of some resources on all nodes.
+/// The keys found so far, indexed by resource and then by node.
 #[derive(Default)]
 pub(crate) struct StoredKeys(BTreeMap<Resource, BTreeMap<String, NodeKey>>);
 
@@ -26,7 +26,7 @@ struct NodeKey {
     holder: Option<Holder>,
     owner: Option<String>,
     remaining: Option<Duration>,
-    /// The waiting processes, including one that has the reservation.
+    /// The number of waiting processes, including the one the lock is reserved for, if any.
     waiting: usize,
 }
 
@@ -34,13 +34,13 @@ struct NodeKey {
 pub(crate) struct LockSummary {
     pub(crate) name: Resource,
     pub(crate) kind: LockKind,
-    /// The lock, the permits or the readers, with the oldest holder first. A writer appears once.
+    /// The lock's holder, permit holders or readers, oldest first. A writer appears only once.
     holds: Vec<HolderKeys>,
     has_writer: bool,
-    /// Whether keys without a majority block the lock, and it is not just changing hands.
+    /// Whether the lock is blocked by keys that lack a majority, as opposed to being mid-handoff.
     is_stuck: bool,
     waiting: usize,
-    /// The host that has marked the last successful run of a job, and when.
+    /// Which host recorded the job's last successful run, and when.
     last_run: Option<Holder>,
 }
 
@@ -56,22 +56,22 @@ pub(crate) enum LockKind {
 struct HolderKeys {
     holder: Holder,
     owner: Option<String>,
-    /// For how long a majority of the nodes still has them.
+    /// How much longer the keys will exist on a majority of the nodes.
     remaining: Option<Duration>,
     nodes: Vec<String>,
 }
 
-/// Which keys get a row.
+/// Controls which keys are listed.
 #[derive(Clone, Copy)]
 pub(crate) struct Selection {
-    /// Also those on a minority of the nodes.
+    /// Include keys stored on only a minority of the nodes.
     pub(crate) minorities: bool,
-    /// Each under its own name, even if it is a part of something else.
+    /// List a recipe's keys individually instead of grouping them.
     pub(crate) parts: bool,
 }
 
 impl StoredKeys {
-    /// Adds a key. A node may list the same one twice.
+    /// Adds a listed key, replacing any duplicate from the same node.
     pub(crate) fn add_listed(&mut self, lock: &ListedLock) {
         let key = NodeKey {
             holder: lock.holder().cloned(),
@@ -106,7 +106,7 @@ impl StoredKeys {
         nodes.insert(node.to_owned(), key);
     }
 
-    /// The rows, sorted by name.
+    /// Returns the rows, sorted by name.
     pub(crate) fn rows(&self, quorum: Quorum, selection: Selection) -> Vec<LockSummary> {
         let needed = if selection.minorities {
             1
@@ -114,7 +114,8 @@ impl StoredKeys {
             quorum.majority()
         };
         let mut rows = BTreeMap::new();
-        // The nodes are not read at the same moment, so a busy lock has another key on each.
+        // The nodes are read at slightly different times, so a contended lock may show a different
+        // holder on each.
         for (resource, nodes) in self.0.iter().filter(|(_, nodes)| nodes.len() >= needed) {
             let mut holds = holds(nodes, quorum);
             let is_old = |hold: &HolderKeys| hold.holder.held_for() > Some(LONGEST_HAND_OVER);
@@ -136,7 +137,7 @@ impl StoredKeys {
                     row.is_stuck = is_split && (waiting == 0 || has_old_key);
                     row.add_holds(holds, waiting);
                 }
-                // The holder of a gate is waiting too.
+                // Whoever holds the gate is still waiting for a permit.
                 KeyPurpose::Gate => row.waiting = waiting + holds.len(),
                 KeyPurpose::Mark => row.add_run(holds),
             }
@@ -145,11 +146,11 @@ impl StoredKeys {
     }
 }
 
-/// What a resource means for its row.
+/// The role that a key plays in its row.
 enum KeyPurpose {
     Held,
     Gate,
-    /// It marks a run of a scheduled job as done.
+    /// Records a completed run of a scheduled job.
     Mark,
 }
 
@@ -215,7 +216,7 @@ impl LockSummary {
         for hold in holds {
             let is_same =
                 |other: &HolderKeys| other.holder.fingerprint() == hold.holder.fingerprint();
-            // Only a writer has one token on several permits.
+            // Only a writer holds multiple permits with the same token.
             if self.holds.iter().any(is_same) {
                 self.has_writer = true;
             } else {
@@ -239,7 +240,7 @@ impl LockSummary {
         !self.holds.is_empty()
     }
 
-    /// The cells under [`HEADINGS`](Self::HEADINGS). They show the oldest holder.
+    /// Returns the cells for [`HEADINGS`](Self::HEADINGS), describing the oldest holder.
     pub(crate) fn cells(&self, quorum: Quorum) -> [String; 6] {
         let oldest = self.holds.first();
         let time = |time: Option<Duration>| time.map(|time| Rounded(time).to_string());
@@ -257,7 +258,7 @@ impl LockSummary {
         .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
     }
 
-    /// The kind and the state, with one line for each holder.
+    /// Describes the lock's kind and state, followed by one line per holder.
     pub(crate) fn description(&self) -> String {
         let kind = match self.kind {
             LockKind::Lock => "a lock",
@@ -295,7 +296,7 @@ impl LockSummary {
         parts.join(", ")
     }
 
-    /// The last successful run, if this is a scheduled job and the nodes remember one.
+    /// Describes the last successful run, if this is a scheduled job with a recorded run.
     pub(crate) fn last_run(&self) -> Option<String> {
         let run = self.last_run.as_ref()?;
         let ago = run.held_for().map(|time| format!(" {} ago", Rounded(time)));
@@ -336,8 +337,8 @@ impl LockSummary {
     }
 }
 
-/// Whether a key may belong to another library, or be no lock at all. A token that is only random
-/// digits could also be a session.
+/// Returns `true` if the key might belong to another library or not be a lock at all. A value that
+/// consists only of random digits could just as well be a session ID.
 pub(crate) fn is_foreign(resource: &Resource, holder: &Holder) -> bool {
     holder.name().is_none() && resource.as_part().is_none() && !resource.is_mark()
 }
@@ -369,13 +370,13 @@ fn since_ms(holder: &Holder) -> Option<u64> {
         .map(as_millis)
 }
 
-/// The host that has set a mark. `--once-per` puts the time of the start before it.
+/// Returns the host that set a mark, without the start time that `--once-per` prepends.
 fn host_of(mark: &Holder) -> Option<&str> {
     let name = mark.name()?;
     Some(split_mark_label(name).map_or(name, |(_, host)| host))
 }
 
-/// Splits the label of a mark of `--once-per` into the time of the start and the host.
+/// Splits the label of a `--once-per` mark into its start time and host.
 pub(crate) fn split_mark_label(label: &str) -> Option<(u128, &str)> {
     let (started, host) = label.split_once(',')?;
     Some((started.parse().ok()?, host))

@@ -1,4 +1,4 @@
-//! `reset`: removes the keys behind a name that `status` shows.
+//! The `reset` subcommand, which forcibly removes the keys behind a name shown by `status`.
 
 use futures::{TryStreamExt, future::try_join_all};
 use redlocks::{
@@ -26,7 +26,8 @@ pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outc
     Ok(outcome.detail("resource", &*args.name))
 }
 
-/// Resets the lock with this name, or else the semaphore, reader-writer lock or computation.
+/// Resets the lock with this name or, if there is none, the semaphore, reader-writer lock or cache
+/// computation.
 async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<Outcome, Outcome> {
     let status = redlock.inspect(name).await?;
     let is_left_out = has_foreign_key(&status) && !args.foreign;
@@ -40,7 +41,7 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
 
     let mut permits = inspect_parts(redlock, name).await?;
     permits.iter().try_for_each(check_answered)?;
-    // A gate belongs to a waiter, and expires within seconds if that has stopped.
+    // Leave gates alone. A gate belongs to a waiter, and expires within seconds if the waiter dies.
     permits.retain(|part| {
         matches!(
             part.resource().as_part(),
@@ -49,13 +50,13 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
     });
     if permits.is_empty() && is_left_out {
         return Err(Outcome::new(ExitCode::NOT_HELD, "foreign").message(format!(
-            "{name:?} may not be a lock of redlocks: to delete it anyway, add --foreign"
+            "{name:?} may not belong to redlocks: use --foreign to delete it anyway"
         )));
     }
     if permits.is_empty() {
         check_answered(&status)?;
         return Err(not_held(format!(
-            "{name:?} is not held: to repeat a scheduled job, use `redlock run` without --once-per"
+            "{name:?} is not held: to rerun a scheduled job, use `redlock run` without --once-per"
         )));
     }
     let resets = try_join_all(
@@ -70,37 +71,37 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
         .collect();
     holders.sort_unstable();
     holders.dedup();
-    let mut text = format!("reset {name:?}: removed the locks of all holders");
+    let mut text = format!("reset {name:?}: removed every holder's lock");
     if !holders.is_empty() {
         text += &format!(" ({})", holders.join(", "));
     }
     Ok(outcome_of(redlock, &text, &resets))
 }
 
-/// Removes the newest mark of a job. One node that keeps it would still stop the job, so all must
-/// answer.
+/// Removes a job's most recent mark. Every node must respond, because a mark left on even one node
+/// would still cause the job to be skipped.
 async fn forget_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, Outcome> {
-    let failed = |error| no_quorum(format!("all nodes must answer to forget a run: {error}"));
+    let failed = |error| no_quorum(format!("all nodes must respond to clear a run: {error}"));
     let age = |mark: &ListedLock| (mark.holder().and_then(Holder::since), mark.remaining());
     let mut marks = redlock.list(format!("{name}{DONE}"))?;
     let mut newest = None;
     while let Some(mark) = marks.try_next().await.map_err(failed)? {
         newest = newest.into_iter().chain([mark]).max_by_key(age);
     }
-    let mark = newest.ok_or_else(|| not_held(format!("the nodes remember no run of {name:?}")))?;
+    let mark = newest.ok_or_else(|| not_held(format!("no run is recorded for {name:?}")))?;
     let reset = redlock.reset(mark.resource()).await?;
     if let Some(error) = reset.nodes().iter().find_map(|node| node.error()) {
         return Err(failed(error.clone()));
     }
     let run = match mark.holder().and_then(Holder::held_for) {
-        Some(time) => format!("the run that ended {} ago", Rounded(time)),
+        Some(time) => format!("the run that completed {} ago", Rounded(time)),
         None => "the last run".to_owned(),
     };
-    let text = format!("reset {name:?}: forgot {run}, so it can run again");
+    let text = format!("reset {name:?}: cleared {run}, so the job can run again");
     Ok(outcome_of(redlock, &text, &[reset]))
 }
 
-/// The keys on the nodes that have one.
+/// Returns the key's state on each node that stores it.
 fn keys(status: &Status) -> impl Iterator<Item = &KeyState> {
     let answers = status.nodes().iter().filter_map(|node| node.answer().ok());
     answers.filter(|key| **key != KeyState::Free)
@@ -113,7 +114,8 @@ fn check_answered(status: &Status) -> Result<(), Outcome> {
     }
 }
 
-/// `success` is printed if a key was removed, and a majority has answered each reset.
+/// Combines the resets into one outcome, which prints `success` if at least one key was removed and
+/// every reset reached a quorum.
 fn outcome_of(redlock: &Redlock, success: &str, resets: &[admin::Reset]) -> Outcome {
     let has_failed = |reset: &&admin::Reset| {
         let answered = reset.nodes().iter().filter(|node| node.answer().is_ok());
@@ -122,7 +124,7 @@ fn outcome_of(redlock: &Redlock, success: &str, resets: &[admin::Reset]) -> Outc
     let outcome = if let Some(failed) = resets.iter().find(has_failed) {
         no_quorum(failed)
     } else if resets.iter().all(|reset| reset.removed() == 0) {
-        not_held("no client held the lock any more")
+        not_held("the lock was no longer held")
     } else {
         Outcome::new(ExitCode::DONE, "reset").output(single_line(success, MAX_MESSAGE))
     };

@@ -1,4 +1,4 @@
-//! The signals that this process receives: [`Signals`].
+//! Signal handling.
 
 use std::io;
 #[cfg(unix)]
@@ -9,19 +9,21 @@ use rustix::process::Signal;
 #[cfg(unix)]
 use tokio::signal::unix::{self, SignalKind};
 
-/// Receives signals that would otherwise end or stop the process. On Windows, this is only Ctrl-C.
+/// Catches signals that would otherwise terminate or suspend the process. On Windows, only Ctrl-C
+/// is caught.
 #[derive(Debug)]
 pub(crate) struct Signals(#[cfg(unix)] Vec<(i32, unix::Signal)>);
 
 #[cfg(unix)]
 impl Signals {
-    /// Receives the signals that terminate a program.
+    /// Starts listening for termination signals.
     pub(crate) fn terminating() -> io::Result<Self> {
         Self(Vec::new()).and(&[Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM])
     }
 
-    /// Adds signals, except those that this process ignores. `nohup` ignores SIGHUP, and a script
-    /// ignores SIGINT in its background jobs. They must stay ignored here and in child processes.
+    /// Also listens for `signals`, except those that are currently ignored. `nohup` ignores SIGHUP
+    /// and scripts ignore SIGINT in background jobs, and those signals must stay ignored both here
+    /// and in child processes.
     pub(crate) fn and(mut self, signals: &[Signal]) -> io::Result<Self> {
         // Read `/proc` because `sigaction` needs `unsafe`. Without `/proc`, no signal counts as
         // ignored.
@@ -42,7 +44,8 @@ impl Signals {
     ///
     /// # Cancel safety
     ///
-    /// No signal is lost, but several signals of the same kind may be returned as one.
+    /// This method is cancel safe. No signal is lost, although multiple signals of the same kind
+    /// may be coalesced.
     pub(crate) async fn next(&mut self) -> i32 {
         poll_fn(|cx| {
             for (number, receiver) in &mut self.0 {

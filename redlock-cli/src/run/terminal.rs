@@ -1,4 +1,4 @@
-//! The terminal of this process, which its command can use: [`Terminal`].
+//! Shares the controlling terminal with the command.
 
 use std::{
     fs::{self, File},
@@ -12,8 +12,8 @@ use rustix::{
     termios::{tcgetpgrp, tcsetpgrp},
 };
 
-/// The controlling terminal. Only the process group in the foreground can read from it, and gets
-/// Ctrl-C and Ctrl-Z.
+/// The controlling terminal. Only the foreground process group can read from it and receive Ctrl-C
+/// and Ctrl-Z.
 #[derive(Debug)]
 pub(super) struct Terminal {
     device: File,
@@ -71,14 +71,14 @@ impl Drop for Terminal {
     }
 }
 
-/// Blocks the signals that suspend a process group in the background when one of its processes uses
-/// the terminal. Otherwise, they would suspend this process, and the command would continue without
-/// a lock.
+/// Blocks SIGTTIN and SIGTTOU, which suspend a background process group when one of its members
+/// uses the terminal. If they suspended this process, the command would keep running without the
+/// lock.
 pub(super) fn block_signals() {
     let _ = signals().thread_block();
 }
 
-/// Calls `f` with the signals of [`block_signals`] unblocked.
+/// Calls `f` with SIGTTIN and SIGTTOU temporarily unblocked.
 pub(super) fn unblock_signals<T>(f: impl FnOnce() -> T) -> T {
     let _ = signals().thread_unblock();
     let result = f();

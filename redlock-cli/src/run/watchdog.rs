@@ -1,4 +1,4 @@
-//! Kills the command if this process is killed: [`Watchdog`].
+//! A watchdog that kills the command if this process is killed.
 
 use std::{
     fmt::Display,
@@ -12,17 +12,16 @@ use rustix::{io::ioctl_fionbio, process::Pid};
 #[cfg(target_os = "linux")]
 use super::procfs::Identity;
 
-/// A helper process that kills a process group if this process ends without dropping the
-/// `Watchdog`. On Linux, it also kills the descendants that it can reach from the group.
+/// A helper process that kills a process group if this process dies without dropping the
+/// `Watchdog`. On Linux, it also kills any descendants that it can reach from the group.
 ///
-/// The helper reads from a pipe, which the kernel closes when this process ends. It is a shell, so
-/// that it needs little memory, and survives a `killall redlock`.
+/// The helper blocks reading a pipe, which the kernel closes when this process dies. It is a shell
+/// script so that it uses little memory and survives `killall redlock`.
 #[derive(Debug)]
 pub(super) struct Watchdog(Child);
 
 impl Watchdog {
-    /// Starts the helper, in its own process group: a signal for the group of this process must not
-    /// reach it.
+    /// Spawns the helper in its own process group, out of reach of signals sent to ours.
     pub(super) fn start() -> io::Result<Self> {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", SCRIPT]).env_clear().process_group(0);
@@ -31,7 +30,8 @@ impl Watchdog {
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         let watchdog = Self(shell.spawn()?);
-        // A helper that is slow or suspended must not delay the signals for the command.
+        // Use non-blocking writes, so that a slow or suspended helper cannot delay signaling the
+        // command.
         if let Some(pipe) = &watchdog.0.stdin {
             ioctl_fionbio(pipe, true)?;
         }
@@ -43,15 +43,16 @@ impl Watchdog {
         self.send(group.as_raw_pid());
     }
 
-    /// Sets processes to kill with their descendants, even if they have become orphans by then.
+    /// Sets additional processes to kill along with their descendants, even if they are orphaned
+    /// later.
     #[cfg(target_os = "linux")]
     pub(super) fn watch_processes(&self, processes: &[Identity]) {
         let words: Vec<_> = processes.iter().map(Identity::to_string).collect();
-        // The first space separates this list from one that a full pipe has cut off.
+        // The leading space separates this list from a previous one truncated by a full pipe.
         self.send(format_args!(" {}", words.join(" ")));
     }
 
-    /// The process id of the helper.
+    /// Returns the helper's PID.
     #[cfg(target_os = "linux")]
     pub(super) fn id(&self) -> Pid {
         Pid::from_child(&self.0)
@@ -66,9 +67,9 @@ impl Watchdog {
 }
 
 impl Drop for Watchdog {
-    /// Ends the helper without killing the group.
+    /// Stops the helper without killing the group.
     fn drop(&mut self) {
-        // If the helper has already been reaped, another process may have its id.
+        // If the helper has already been reaped, its PID may have been reused.
         if matches!(self.0.try_wait(), Ok(None)) && self.0.kill().is_ok() {
             let _ = self.0.wait();
         }

@@ -1,5 +1,5 @@
-# Reads the id of the group, unless the command was never started. Then reads any number of lists
-# of further processes, each as `id:start time`. A full pipe may have cut off the last list.
+# Read the process group ID, which never arrives if the command wasn't started, followed by any
+# number of process lists with `id:start time` entries. A full pipe may truncate the last list.
 trap '' HUP INT QUIT TERM USR1 USR2 ALRM
 read -r group || exit
 others=
@@ -31,8 +31,8 @@ walk() {
     done
 }
 
-# Search first: the children of a killed process cannot be found. Do not suspend the processes
-# meanwhile: the kernel sends SIGHUP to a suspended group that becomes orphaned.
+# Search before killing, because a dead process's children cannot be found. Don't suspend them
+# during the search, since the kernel sends SIGHUP to a suspended group that becomes orphaned.
 found=
 walk "$group"
 for other in $others; do

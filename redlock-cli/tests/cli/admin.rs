@@ -104,7 +104,10 @@ fn status_reports_that_it_could_not_read_the_permits() {
             .unwrap();
     }
     let status = cli.run(&["status", "s"]);
-    assert!(status.stderr.contains("this is incomplete"), "{status:?}");
+    assert!(
+        status.stderr.contains("the result is incomplete"),
+        "{status:?}"
+    );
 }
 
 #[test]
@@ -265,7 +268,7 @@ fn list_and_reset_leave_the_sessions_of_a_cache_alone() {
     let listed = cli.run(&["list"]);
     let names: Vec<_> = listed.stdout.lines().map(|line| &line[..2]).collect();
     assert_eq!(names, ["a\t", "b\t", "c\t"]);
-    assert!(listed.stderr.contains("add --foreign"), "{listed:?}");
+    assert!(listed.stderr.contains("use --foreign"), "{listed:?}");
 
     let refused = cli.run(&["reset", "session:1"]);
     assert!(
@@ -286,7 +289,7 @@ fn status_reports_an_incomplete_search_for_the_last_run_only_for_a_free_lock() {
             .unwrap();
     }
     let status = cli.run(&["status", "job"]);
-    assert!(status.stderr.contains("cut short"), "{status:?}");
+    assert!(status.stderr.contains("failed or timed out"), "{status:?}");
 
     cli.lock("job", "1h");
     let status = cli.run(&["status", "job"]);

@@ -51,7 +51,9 @@ fn persistent_servers_are_healthy() {
     let output = cli.run(&["doctor", "--ttl", "1m"]);
     assert_eq!((output.code, &*output.stderr), (Some(0), ""), "{output:?}");
     assert!(
-        output.stdout.contains("3 nodes, 2 needed, 3 can be used"),
+        output
+            .stdout
+            .contains("3 nodes, 3 usable, 2 needed for a quorum"),
         "{output:?}"
     );
     assert!(
@@ -88,7 +90,7 @@ fn missing_persistence_is_a_risk() {
         "CLICOLOR_FORCE enables colours"
     );
     assert!(
-        text.contains("risk [no-persistence]: it can forget held locks in a restart"),
+        text.contains("risk [no-persistence]: the server can forget held locks in a restart"),
         "{text}"
     );
     let output = cli.run(&[

@@ -105,7 +105,7 @@ async fn one_command_frees_a_stuck_semaphore_or_writer(kind: Kind) {
     let _cached = stuck.lock("render").try_acquire_as(token).await.unwrap();
     until_shown(&urls, &["status", "render"], "2 permits held").await;
     for name in ["render", "stock"] {
-        until_shown(&urls, &["reset", name], "removed the locks of all holders").await;
+        until_shown(&urls, &["reset", name], "removed every holder's lock").await;
     }
     let semaphore = other.semaphore("render", 2).timeout(Duration::ZERO);
     assert_eq!(semaphore.acquire_many(2).await.unwrap().len(), 2);

@@ -31,7 +31,8 @@ fn a_restart_neither_stops_nor_repeats_a_command_and_the_other_host_is_silent(ki
     drop(input);
     for (code, stderr) in [first.wait(), second.wait()] {
         assert_eq!(code, Some(0), "{stderr}");
-        let is_about_the_node = |line: &str| line.contains("failing") || line.contains("is back");
+        let is_about_the_node =
+            |line: &str| line.contains("failing") || line.contains("recovered after");
         assert!(stderr.lines().all(is_about_the_node), "{stderr}");
     }
 }

@@ -178,7 +178,7 @@ async fn show_and_reset_permits(url: &str, (prefix, name): (&str, &str)) {
         for command in ["list", "status"] {
             shows(command, "1 permit held, 1 process waiting").await;
         }
-        shows("reset", "removed the locks of all holders").await;
+        shows("reset", "removed every holder's lock").await;
         let permit = waiter.await.unwrap().unwrap();
         assert!(permit.release().await.is_released());
     }

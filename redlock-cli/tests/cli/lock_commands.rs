@@ -246,7 +246,7 @@ fn invalid_arguments_are_usage_errors() {
             &["lock", "a", "10"][..],
             "10s for seconds, 10ms for milliseconds",
         ),
-        (&["lock", "a", "soon"], "looks like 500ms"),
+        (&["lock", "a", "soon"], "such as 500ms"),
         (&["lock", "a", "0s"], "TTL must be at least 1ms"),
         (&["lock", "", "10s"], "name must not be empty"),
         (&["lock", "a"], "<TTL>"),
@@ -308,7 +308,7 @@ fn node_urls_that_are_not_utf8_are_reported() {
     let output = CommandOutput::new(output);
     assert_eq!(output.code, Some(2), "{output:?}");
     assert!(
-        output.stderr.contains("REDLOCK_NODES is not UTF-8"),
+        output.stderr.contains("REDLOCK_NODES is not valid UTF-8"),
         "{output:?}"
     );
 }

@@ -36,7 +36,10 @@ fn doctor_shows_all_risks_and_the_strict_setting_rejects_them() {
         SET GLOBAL innodb_flush_log_at_trx_commit = 2";
     server.sql(weaken).unwrap();
     let report = run(url, &["doctor"], 0).stdout;
-    assert_contains(&report, "risk [storage-engine]: it can lose held locks");
+    assert_contains(
+        &report,
+        "risk [storage-engine]: the server can lose held locks",
+    );
     assert_contains(&report, "risk [delayed-writes]");
     let strict = run(url, &["doctor", "--strict"], 1);
     assert_contains(&strict.stdout, "problem [rejected]");

@@ -47,7 +47,7 @@ fn the_store_and_redis_form_a_majority(kind: Kind) {
     let store = kind.start();
     let redis = Servers::start(2).unwrap();
     let urls = &format!("{} {}", store.url(), redis.urls().join(" "));
-    assert_contains(&run(urls, &["doctor"], 0).stdout, "3 can be used");
+    assert_contains(&run(urls, &["doctor"], 0).stdout, "3 usable");
 
     redis[0].stop();
     run(urls, &["lock", "a", "10m"], 0);
