@@ -1,5 +1,5 @@
-//! An axum handler that takes one order from each customer, even if the client hangs up and tries
-//! again. The orders are in the PostgreSQL database that `DATABASE_URL` names.
+//! An axum handler that accepts only one order per customer, even if the client disconnects and
+//! retries. Orders are stored in the PostgreSQL database at `DATABASE_URL`.
 //!
 //! `cargo run --example axum --features web -- redis://127.0.0.1:6379`
 
@@ -34,18 +34,19 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let server = axum::serve(listener, router);
     server.with_graceful_shutdown(ctrl_c().map(drop)).await?;
 
-    // axum has not waited for the tasks of clients that have hung up.
+    // axum's graceful shutdown doesn't wait for tasks whose clients have disconnected.
     tasks.close();
     tasks.wait().await;
     redlock.flush(Duration::from_secs(2)).await;
     Ok(())
 }
 
-/// The state of the router.
+/// The router's shared state.
 pub type Shop = (Redlock, PgPool, TaskTracker);
 
-/// The handler. axum drops it if the client hangs up, but that would not stop the insert. So a task
-/// owns both the guard and the work.
+/// Handles an order. If the client disconnects, axum cancels this future, which would release the
+/// lock without stopping an in-flight insert. To prevent that, a spawned task owns both the guard
+/// and the work.
 pub async fn order(
     State((redlock, pool, tasks)): State<Shop>,
     Path(customer): Path<i64>,
@@ -63,7 +64,7 @@ pub async fn order_with_lock(redlock: Redlock, pool: PgPool, customer: i64) -> S
         Err(_) => return StatusCode::SERVICE_UNAVAILABLE,
     };
     if let Err(error) = insert_first_order(&pool, customer).await {
-        eprintln!("the order has failed: {error}");
+        eprintln!("failed to store the order: {error}");
         return StatusCode::INTERNAL_SERVER_ERROR;
     }
     StatusCode::OK

@@ -1,4 +1,4 @@
-//! Locks in a program without async code.
+//! Uses the blocking API to acquire locks from synchronous code.
 //!
 //! `cargo run --example blocking --features blocking -- redis://127.0.0.1:6379`
 

@@ -1,5 +1,5 @@
-//! Many tasks increment a counter in a file. Without the lock, they would lose updates. Start the
-//! program twice to see that this also works between processes.
+//! Increments a counter in a file from many tasks, using a lock to prevent lost updates. Run two
+//! copies concurrently to see that this also works across processes.
 //!
 //! `cargo run --example counter -- FILE TASKS TIMES URL…`
 
@@ -33,7 +33,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for worker in workers {
         worker.await?.map_err(|error| error.to_string())?;
     }
-    println!("{tasks} tasks have incremented the counter {times} times each");
+    println!("{tasks} tasks incremented the counter {times} times each");
     redlock.flush(Duration::from_secs(2)).await;
     Ok(())
 }

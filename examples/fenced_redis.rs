@@ -1,5 +1,6 @@
-//! A value in Redis that rejects late writes: a script compares the fencing token and writes in one
-//! step. The server need not be one of those that store the lock. See `docs/fencing.md`.
+//! Protects a Redis value from stale writes with a script that checks the fencing token and writes
+//! atomically. The value doesn't have to be on a server that stores the lock. See
+//! `docs/fencing.md`.
 //!
 //! `cargo run --example fenced_redis -- redis://127.0.0.1:6379`
 
@@ -12,11 +13,11 @@ use redlocks::{
     testkit::MemoryNode,
 };
 
-/// Reads and writes a hash with the fields `value` and `fence`. They are in one key, so that
+/// Reads and writes a hash with `value` and `fence` fields. Keeping both in one key ensures that
 /// they expire together.
 ///
-/// The second argument is the new value. Without it, the script only registers the fence and
-/// reads. Lua compares the fences exactly, because a double can represent all of them.
+/// The second argument is the new value. If it is omitted, the script only records the fencing
+/// token and reads the value. The comparison is exact, because every token fits in a Lua double.
 const ACCESS: &str = "
     local seen = redis.call('HGET', KEYS[1], 'fence')
     if seen and tonumber(seen) > tonumber(ARGV[1]) then
@@ -37,7 +38,7 @@ fn access(key: &str, fence: Fence) -> Cmd {
         .to_owned()
 }
 
-/// Registers the fence of a new holder, and returns the current value.
+/// Records a new holder's fencing token and returns the current value.
 pub async fn enter(
     server: &mut MultiplexedConnection,
     key: &str,
@@ -47,7 +48,7 @@ pub async fn enter(
     Ok(check(fence, reply))
 }
 
-/// Writes the value, unless a later holder has registered its fence.
+/// Writes the value, unless a later holder has recorded its fencing token.
 pub async fn write(
     server: &mut MultiplexedConnection,
     key: &str,
@@ -58,7 +59,7 @@ pub async fn write(
     Ok(check(fence, reply).map(drop))
 }
 
-/// Interprets the script's reply, which contains the largest fence registered so far.
+/// Interprets the script's reply, which contains the highest fencing token recorded so far.
 fn check(
     fence: Fence,
     (largest, value): (u64, Option<Vec<u8>>),
@@ -92,7 +93,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let first_fence = first_guard.fence();
     enter(&mut server, &key, first_fence).await??;
     write(&mut server, &key, first_fence, b"apples").await??;
-    println!("the first client holds the lock with fence {first_fence}, and is paused");
+    println!("the first client holds the lock with fencing token {first_fence}, then stalls");
 
     let second_guard = second_client
         .lock("cart")
@@ -100,18 +101,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .timeout(Duration::from_secs(60))
         .await?;
     let second_fence = second_guard.fence();
-    println!("the second client holds the lock with fence {second_fence}, and writes");
+    println!("the second client holds the lock with fencing token {second_fence} and writes");
     let mut cart = enter(&mut server, &key, second_fence)
         .await??
         .unwrap_or_default();
     cart.extend_from_slice(b", pears");
     write(&mut server, &key, second_fence, &cart).await??;
 
-    println!("the first client continues, and writes");
+    println!("the first client resumes and tries to write");
     let late = write(&mut server, &key, first_fence, b"no apples").await?;
-    let stale = late.err().ok_or("the late write was accepted")?;
+    let stale = late.err().ok_or("the stale write was accepted")?;
     println!("    rejected: {stale}");
-    // A rejected token stays rejected, so its holder gives up the lock.
+    // A stale token will never be accepted again, so release the lock instead of retrying.
     first_guard.release().await;
 
     let result = enter(&mut server, &key, second_fence)

@@ -1,5 +1,6 @@
-//! A database that rejects late writes: each statement or transaction compares the fencing token of
-//! the lock. This example uses SQLite, but works with any SQL database. See `docs/fencing.md`.
+//! Protects a database from stale writes by checking the fencing token in every statement or
+//! transaction. The example uses SQLite, but the technique works with any SQL database. See
+//! `docs/fencing.md`.
 //!
 //! `cargo run --example fenced_sql --features sql`
 
@@ -9,8 +10,8 @@ use redlocks::testkit::MemoryNode;
 use redlocks::{Fence, Redlock, Renewal, fencing::StaleFence};
 use rusqlite::{Connection, Row, Transaction, TransactionBehavior};
 
-/// There is a lock for each document, and its fence is in the row of the document. There is one
-/// lock for all accounts, and its fence is in the table `fences`.
+/// Each document has its own lock, whose fencing token is stored in the document's row. All
+/// accounts share a single lock, whose token is stored in the `fences` table.
 pub const TABLES: &str = "
     CREATE TABLE documents (
         id INTEGER PRIMARY KEY, text TEXT NOT NULL, fence INTEGER NOT NULL DEFAULT 0);
@@ -19,7 +20,7 @@ pub const TABLES: &str = "
     INSERT INTO documents (id, text) VALUES (1, 'empty');
     INSERT INTO accounts VALUES ('savings', 100), ('current', 0);";
 
-/// Writes one row. The same statement compares the fence.
+/// Updates one row, checking the fencing token in the same statement.
 pub fn write(
     database: &Connection,
     id: i64,
@@ -39,7 +40,7 @@ pub fn write(
     Ok(Err(StaleFence::new(fence, seen)))
 }
 
-/// Changes several rows in a transaction. Its first statement compares the fence.
+/// Updates multiple rows in a transaction that starts by checking the fencing token.
 pub fn transfer(
     database: &mut Connection,
     amount: i64,
@@ -56,8 +57,8 @@ pub fn transfer(
     Ok(Ok(()))
 }
 
-/// Registers the fence of a lock, unless there is a larger one. Other transactions with this lock
-/// wait until this one ends.
+/// Records a lock's fencing token, unless a higher one has been seen. Other transactions for the
+/// same lock block until this one completes.
 pub fn admit(
     transaction: &Transaction<'_>,
     resource: &str,
@@ -85,7 +86,7 @@ fn fence_of(row: &Row<'_>) -> rusqlite::Result<Fence> {
     }
 }
 
-/// The time is virtual, so the pause of ten seconds takes no time.
+/// Tokio's clock is paused, so the simulated ten-second stall completes instantly.
 #[tokio::main(flavor = "current_thread", start_paused = true)]
 async fn main() -> Result<(), Box<dyn Error>> {
     let mut database = Connection::open_in_memory()?;
@@ -103,7 +104,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let first_guard = lock.fenced().await?;
     let first_fence = first_guard.fence();
     first_guard.check()?;
-    println!("the first client holds the lock with fence {first_fence}, and is paused");
+    println!("the first client holds the lock with fencing token {first_fence}, then stalls");
 
     let second_guard = second_client
         .lock("accounts")
@@ -111,25 +112,25 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .timeout(Duration::from_secs(60))
         .await?;
     let second_fence = second_guard.fence();
-    println!("the second client holds the lock with fence {second_fence}, and writes");
+    println!("the second client holds the lock with fencing token {second_fence} and writes");
     write(&database, 1, "second client", second_fence)??;
     transfer(&mut database, 60, second_fence)??;
 
-    println!("the first client continues, and writes");
+    println!("the first client resumes and tries to write");
     for result in [
         write(&database, 1, "first client", first_fence)?,
         transfer(&mut database, 100, first_fence)?,
     ] {
-        let stale = result.err().ok_or("the late write was accepted")?;
+        let stale = result.err().ok_or("the stale write was accepted")?;
         println!("    rejected: {stale}");
     }
-    // A rejected token stays rejected, so its holder gives up the lock.
+    // A stale token will never be accepted again, so release the lock instead of retrying.
     first_guard.release().await;
 
     let text: String = database.query_row("SELECT text FROM documents", [], |row| row.get(0))?;
     let find = "SELECT balance FROM accounts ORDER BY name DESC LIMIT 1";
     let savings: i64 = database.query_row(find, [], |row| row.get(0))?;
-    println!("result: {text:?}, and savings of {savings}");
+    println!("result: {text:?}, savings balance: {savings}");
     second_guard.release().await;
     Ok(())
 }

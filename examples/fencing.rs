@@ -1,4 +1,4 @@
-//! A database table that rejects the writes of a process that has lost its lock.
+//! Uses a fencing token to make a database reject writes from a process that has lost its lock.
 //!
 //! `cargo run --example fencing --features sql -- redis://127.0.0.1:6379`
 
@@ -15,16 +15,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
          INSERT INTO accounts VALUES (7, 100, 0);",
     )?;
 
-    // Each holder gets a larger number. The table keeps the largest that it has seen.
+    // Fencing tokens increase monotonically, and the row stores the highest one it has seen.
     let guard = redlock.lock("account:7").fenced().await?;
     let changed = database.execute(
         "UPDATE accounts SET balance = 90, fence = ?1 WHERE id = 7 AND fence <= ?1",
         [i64::from(guard.fence())],
     )?;
-    // A rejected token stays rejected. To try again, release the lock and acquire it anew.
+    // A stale token will never be accepted again. To retry, release and reacquire the lock.
     guard.release().await;
     if changed == 0 {
-        return Err("not paid: the database has seen a larger fencing token".into());
+        return Err("payment rejected: the database has seen a higher fencing token".into());
     }
     println!("paid");
     Ok(())

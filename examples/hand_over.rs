@@ -1,4 +1,4 @@
-//! One process acquires a lock, and another one does the work and releases it.
+//! Acquires a lock in one process and hands it to another, which does the work and releases it.
 //!
 //! `cargo run --example hand_over --features serde -- redis://127.0.0.1:6379`
 
@@ -16,7 +16,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         return Ok(());
     }
 
-    // The lease is everything that another process needs. Keep it secret: it can release the lock.
+    // The lease is all that another process needs to adopt the lock. Treat it as a secret, because
+    // anyone who has it can release the lock.
     let lease = redlock.lock("video:7").await?.into_lease();
     let mut worker = Command::new(env::current_exe()?);
     worker

@@ -1,4 +1,5 @@
-//! One of several processes is the leader. Start this in two terminals, and stop the leader.
+//! Elects a leader among multiple processes. Run it in two terminals, then stop the leader to watch
+//! the other process take over.
 //!
 //! `cargo run --example leader -- redis://127.0.0.1:6379`
 
@@ -18,8 +19,9 @@ async fn main() -> Result<(), redlocks::Error> {
     election.run(schedule).await
 }
 
-/// Runs only while this process is the leader. A task from `tokio::spawn` would outlive the term,
-/// so spawn into a `JoinSet` here. Return if the storage rejects the fencing token.
+/// Runs only while this process is the leader. Spawn any subtasks into a `JoinSet`, because a task
+/// started with `tokio::spawn` would outlive the term. If your storage rejects the fencing token,
+/// return from this function to step down.
 async fn schedule(term: Term) {
     for job in 1.. {
         println!(

@@ -1,4 +1,4 @@
-//! The examples that contain code for reuse, as modules. The tests in `tests/` call this code.
+//! Exposes the examples that contain reusable code as modules, so that `tests/` can exercise them.
 
 #![cfg(feature = "library")]
 #![expect(dead_code, reason = "only the examples call their `main` functions")]

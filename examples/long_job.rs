@@ -1,4 +1,5 @@
-//! A long job that stops when the lock is lost, for example because most servers are down.
+//! Cancels a long-running job if its lock is lost, for example because a majority of the nodes are
+//! down.
 //!
 //! `cargo run --example long_job -- redis://127.0.0.1:6379`
 
@@ -10,7 +11,7 @@ use tokio::time::sleep;
 async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
-    // If the lock is lost, `run` drops the job the next time that it waits.
+    // If the lock is lost, `run` cancels the job the next time it yields to the runtime.
     redlock
         .lock("import")
         .run(async |_lease| import().await)

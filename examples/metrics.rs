@@ -1,11 +1,10 @@
-//! Workers compete for locks while one of five nodes fails. Then the program prints the metrics in
-//! the format of Prometheus.
+//! Runs workers that contend for locks while one of five nodes fails, then prints the resulting
+//! metrics in the Prometheus text format.
 //!
 //! `cargo run --example metrics --features metrics`
 //!
-//! A real program serves this text over HTTP, for example with the listener of
-//! `metrics-exporter-prometheus`. The Grafana dashboard `metrics_dashboard.json` shows these
-//! metrics.
+//! A real application would serve the metrics over HTTP, for example with the listener in
+//! `metrics-exporter-prometheus`. To visualize them, import `metrics_dashboard.json` into Grafana.
 
 use std::time::Duration;
 
@@ -20,8 +19,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &BUCKETS)?
         .install_recorder()?;
 
-    // The label is the part of the name before the colon. The whole name would create too many time
-    // series.
+    // Label metrics with the part of the name before the colon, to keep cardinality low.
     let kind = |resource: &Resource| match resource.as_str().split_once(':') {
         Some((kind, _)) => kind.to_owned(),
         None => "other".to_owned(),
@@ -48,7 +46,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             Ok::<(), redlocks::Error>(())
         }));
     }
-    // This lock is renewed, and one failing node does not end it.
+    // This lock is renewed automatically and survives the failure of one node.
     let report = redlock.lock("report:daily").await?;
     nodes[4].crash_and_forget();
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -66,7 +64,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// The bounds of the histogram buckets in seconds, from a network round trip to a job of a minute.
+/// Histogram bucket bounds in seconds, ranging from a network round trip to a one-minute job.
 const BUCKETS: [f64; 12] = [
     0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0, 5.0, 15.0, 60.0,
 ];

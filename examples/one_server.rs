@@ -1,5 +1,5 @@
-//! One Redis server. This is enough to avoid duplicate work. While the server is down, no client
-//! can get a lock.
+//! Acquires a lock on a single Redis server. One server is enough to avoid duplicate work, but no
+//! client can acquire a lock while it is down.
 //!
 //! `cargo run --example one_server -- redis://127.0.0.1:6379`
 
@@ -9,7 +9,7 @@ async fn main() -> Result<(), redlocks::Error> {
         .nth(1)
         .unwrap_or("redis://127.0.0.1:6379".into());
     let redlock = redlocks::open(url)?;
-    redlock.check().await?; // optional: reports a wrong address or password now
+    redlock.check().await?; // optional: fail fast on a wrong address or password
 
     redlock
         .lock("newsletter")

@@ -1,4 +1,5 @@
-//! Locks through a Redis client that has no adapter: here, the `ConnectionManager` of `redis` 0.32.
+//! Adapts a Redis client that has no built-in support, in this case the `ConnectionManager` from
+//! `redis` 0.32.
 //!
 //! `cargo run --example other_client --features other-client -- redis://127.0.0.1:6379`
 
@@ -16,7 +17,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let url = std::env::args()
         .nth(1)
         .unwrap_or("redis://127.0.0.1:6379".into());
-    // Your program already has this connection.
+    // This stands in for your application's existing connection.
     let manager = ConnectionManager::new(redis::Client::open(url)?).await?;
 
     let node = Node::new(Managed(manager.clone()))?;
@@ -28,7 +29,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The adapter. It cannot subscribe, so waiters poll.
+/// An adapter for `ConnectionManager`. It doesn't support pub/sub, so waiters fall back to polling.
 #[derive(Clone)]
 #[expect(missing_debug_implementations, reason = "the manager has no `Debug`")]
 pub struct Managed(pub ConnectionManager);
@@ -63,8 +64,8 @@ fn value(reply: redis::Value) -> Value {
 
 fn client_error(error: RedisError) -> ClientError {
     match error.code() {
-        // The node needs the code of an error reply, for example to load a script again after
-        // `NOSCRIPT`.
+        // Preserve the error code. The node needs it to reload a script after `NOSCRIPT`, for
+        // example.
         Some(code) => {
             let detail = error.detail().unwrap_or_default();
             ClientError::Server(ServerError::new(&format!("{code} {detail}")))

@@ -1,4 +1,5 @@
-//! Locks through a PostgreSQL client that has no adapter: here, a pool of `deadpool-postgres`.
+//! Adapts a PostgreSQL client that has no built-in support, in this case a `deadpool-postgres`
+//! pool.
 //!
 //! `cargo run --example other_postgres_client --features other-postgres-client -- postgres://…`
 
@@ -21,8 +22,8 @@ use redlocks::{
 async fn main() -> Result<(), Box<dyn Error>> {
     let url = std::env::args()
         .nth(1)
-        .ok_or("pass the URL of a database")?;
-    // Your program already has this pool.
+        .ok_or("usage: other_postgres_client URL")?;
+    // This stands in for your application's existing pool.
     let pool = Pool::builder(Manager::new(url.parse()?, NoTls)).build()?;
 
     let node = PostgresNode::new(PostgresConfig::with_connector(Deadpool(pool)))?;
@@ -31,7 +32,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Takes one connection out of the pool for good, so renewals never wait for the program's queries.
+/// A connector that permanently detaches one connection from the pool, so that renewals never queue
+/// behind the application's queries.
 #[derive(Debug)]
 pub struct Deadpool(pub Pool);
 
@@ -47,7 +49,7 @@ impl Connector for Deadpool {
                 PoolError::Backend(error) => translate(error),
                 other => ClientError::new(FailureKind::Unreachable, other.to_string()),
             })?;
-            // In a transaction that the last user has left open, no grant would be committed.
+            // If the previous user left a transaction open, our locks would never be committed.
             client.batch_execute("ROLLBACK").await.map_err(translate)?;
             Ok(Object::take(client))
         };

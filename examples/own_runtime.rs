@@ -1,4 +1,4 @@
-//! A custom runtime based on threads, for programs without an async runtime.
+//! Implements a thread-based `Runtime` for applications that don't use an async runtime.
 //!
 //! `cargo run --example own_runtime --features executor`
 
@@ -69,7 +69,7 @@ fn run_timers(new: &Receiver<Timer>) {
     loop {
         let now = Instant::now();
         for (_, wake) in timers.extract_if(.., |(at, wake)| *at <= now || wake.is_canceled()) {
-            // Fails if the task no longer waits.
+            // This fails if the sleep was canceled.
             let _ = wake.send(());
         }
         let next = timers.iter().map(|(at, _)| at.duration_since(now)).min();

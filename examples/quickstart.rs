@@ -1,7 +1,8 @@
-//! Two clients compete for a lock, which survives the failure of a node.
+//! Two clients contend for a lock that survives a node failure.
 //!
-//! `cargo run --example quickstart` needs no server: its three nodes are in memory. With servers,
-//! create each client with `redlocks::open(["redis://a", "redis://b", "redis://c"])`.
+//! Run it with `cargo run --example quickstart`. It uses three in-memory nodes, so you don't need a
+//! server. To use real servers, create each client with
+//! `redlocks::open(["redis://a", "redis://b", "redis://c"])`.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! A job that each host starts at the same time, and that runs only once. Start this twice within
-//! an hour.
+//! Runs a scheduled job only once, even though every host starts it. Run the example twice in the
+//! same hour to see the second run being skipped.
 //!
 //! `cargo run --example scheduled_job -- redis://127.0.0.1:6379`
 
@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
-    // The same number on all hosts: the hour for which the job was scheduled.
+    // Identify the run by its scheduled hour, which is the same on every host.
     let hour = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()

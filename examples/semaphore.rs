@@ -1,4 +1,4 @@
-//! Let at most five processes do something at the same time.
+//! Uses a semaphore to limit an operation to five concurrent processes.
 //!
 //! `cargo run --example semaphore -- redis://127.0.0.1:6379`
 
@@ -7,7 +7,7 @@ async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
     let permit = redlock.semaphore("render", 5).acquire().await?;
-    println!("rendering, with at most four others");
+    println!("rendering with one of five permits");
     permit.release().await;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Lock several resources together, without deadlocks.
+//! Locks multiple resources together without risking a deadlock.
 //!
 //! `cargo run --example several_resources -- redis://127.0.0.1:6379`
 

@@ -1,4 +1,4 @@
-//! Skip the work if another process is doing it.
+//! Skips the work if another process is already doing it.
 //!
 //! `cargo run --example skip_if_held -- redis://127.0.0.1:6379`
 

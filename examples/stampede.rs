@@ -1,8 +1,8 @@
-//! Fifty callers need the same value at the same moment. One computes it, and the others wait for
-//! it. See `docs/caching.md`.
+//! Prevents a cache stampede. Fifty callers request the same value concurrently, and one computes
+//! it while the others wait for the result. See `docs/caching.md`.
 //!
-//! `cargo run --example stampede` uses nodes and a cache in memory. With Redis servers and a
-//! `RedisCache`, the callers can be in different processes.
+//! Run it with `cargo run --example stampede`. The example uses in-memory nodes and an in-memory
+//! cache. With Redis nodes and a `RedisCache`, the callers can be in different processes.
 
 use std::{error::Error, io, time::Duration};
 

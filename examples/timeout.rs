@@ -1,4 +1,4 @@
-//! Wait for a lock, but for no longer than five seconds.
+//! Waits up to five seconds for a lock.
 //!
 //! `cargo run --example timeout -- redis://127.0.0.1:6379`
 
@@ -15,7 +15,7 @@ async fn main() -> Result<(), redlocks::Error> {
     {
         Ok(_guard) => println!("sending the invoice"),
         Err(error) if error.is_contended() => println!("another process is sending it"),
-        Err(error) => return Err(error), // for example, Redis does not answer
+        Err(error) => return Err(error), // for example, Redis is unreachable
     }
     Ok(())
 }

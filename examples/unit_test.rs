@@ -1,10 +1,10 @@
-//! Unit tests for code that uses locks. They need no server.
+//! Shows how to unit test code that uses locks, without running a server.
 //!
 //! `cargo test --example unit_test`
 
 use redlocks::{Error, Redlock};
 
-/// Returns whether it did the work.
+/// Returns `true` if the cleanup ran, or `false` if it was skipped.
 async fn clean_up(redlock: &Redlock) -> Result<bool, Error> {
     let work = async |_lease| println!("cleaning up");
     Ok(redlock.lock("cleanup").try_run(work).await? == Some(()))
