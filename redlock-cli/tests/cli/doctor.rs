@@ -90,7 +90,7 @@ fn missing_persistence_is_a_risk() {
         "CLICOLOR_FORCE enables colours"
     );
     assert!(
-        text.contains("risk [no-persistence]: the server can forget held locks in a restart"),
+        text.contains("risk [no-persistence]: the server can lose held locks on restart"),
         "{text}"
     );
     let output = cli.run(&[

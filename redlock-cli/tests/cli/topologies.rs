@@ -101,7 +101,7 @@ fn a_quarantine_replaces_persistence_for_the_strict_setting() {
     let server = Server::start().unwrap();
     let rejected = run(&server.url(), &["lock", "a", "10m", "--strict"]);
     assert!(
-        rejected.stderr.contains("can forget held locks"),
+        rejected.stderr.contains("can lose held locks"),
         "{rejected:?}"
     );
     let waiting = run(
