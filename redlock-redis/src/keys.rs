@@ -1,47 +1,47 @@
-//! The names of all keys and channels, except for the key of a lock, which is its resource.
+//! Names of auxiliary keys and channels. A lock's own key is simply its resource name.
 //!
-//! Clients of different versions must use the same names. The scripts derive the subscriber flag
-//! (`release.lua`) and the channels (`queues.lua`) from the name of the queue.
+//! These names must stay the same across versions so that clients can interoperate. The scripts
+//! derive the subscriber flag (`release.lua`) and the channels (`queues.lua`) from the queue name.
 
 use redlock_core::{Resource, SubscribeRequest, hash_tag};
 
 use crate::adapter::cluster::{hash_slot, in_hash_slot};
 
-/// The key with which a handshake tries commands. It is never created.
+/// The key that the handshake uses to probe commands. It is never created.
 pub(crate) const CHECK: &str = "redlocks:check";
 
-/// The state of the quarantine that all clients of a server share by default.
+/// The default key for quarantine state, shared by all of a server's clients.
 pub(crate) const EPOCH: &str = "redlocks:epoch";
 
-/// Precedes the resource in the key of a lock of python-redis-lock.
+/// The prefix of python-redis-lock's lock keys.
 pub(crate) const PYTHON_PREFIX: &str = "lock:";
 
-/// Whether redlocks uses a key of this name for something other than a lock.
+/// Returns `true` if `name` is reserved for internal use.
 pub(crate) fn is_reserved(name: &str) -> bool {
     name.starts_with("redlocks:")
 }
 
-/// The state of a quarantine that has its own name.
+/// Returns the state key for a named quarantine.
 pub(crate) fn named_epoch(name: &str) -> String {
     format!("{EPOCH}:{name}")
 }
 
-/// The fencing counter of a resource.
+/// Returns the key for a resource's fencing counter.
 pub(crate) fn fence(resource: &Resource) -> String {
     companion("redlocks:fence", resource.as_str())
 }
 
-/// The queue of a resource.
+/// Returns the key for a resource's wait queue.
 pub(crate) fn queue(resource: &Resource) -> String {
     companion("redlocks:queue", resource.as_str())
 }
 
-/// The key that shows that a resource has a subscriber. The permissions for the queue cover it.
+/// Returns the key that marks a resource as having subscribers. The queue's ACL pattern covers it.
 pub(crate) fn subscriber_flag(resource: &Resource) -> String {
     queue(resource) + "#redlocks:watched"
 }
 
-/// The channel for all waiters of a resource, and then the waiter's own, if it has a ticket.
+/// Returns the resource's shared channel, followed by the waiter's own channel if it has a ticket.
 pub(crate) fn channels(request: &SubscribeRequest) -> impl Iterator<Item = String> {
     let shared = companion("redlocks:released", request.resource.as_str());
     let own = request
@@ -50,23 +50,22 @@ pub(crate) fn channels(request: &SubscribeRequest) -> impl Iterator<Item = Strin
     std::iter::once(shared).chain(own)
 }
 
-/// A cached value. A hash tag in `key` still selects the hash slot.
+/// Returns the key for a cached value. A hash tag in `key` still determines the hash slot.
 pub(crate) fn cached_value(key: &str) -> String {
     format!("redlocks:cache:{key}")
 }
 
-/// A lock of python-redis-lock.
+/// Returns the key that python-redis-lock uses for a lock.
 pub(crate) fn python_lock(resource: &Resource) -> Resource {
     Resource::new(format!("{PYTHON_PREFIX}{resource}")).expect("the name is not empty")
 }
 
-/// The list on which the waiters of python-redis-lock block.
+/// Returns the key of the list that python-redis-lock waiters block on.
 pub(crate) fn python_signal(resource: &Resource) -> String {
     format!("lock-signal:{resource}")
 }
 
-/// Returns the name of a key or channel that belongs to a resource and has the same hash slot in a
-/// cluster.
+/// Derives a key or channel name that maps to the same hash slot as `resource`.
 ///
 /// `kind` must consist of letters and colons. Each pair of kind and resource gets a distinct name.
 ///

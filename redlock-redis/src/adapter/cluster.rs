@@ -1,4 +1,4 @@
-//! The hash slots and masters of a cluster.
+//! Hash slot calculation and master discovery for Redis Cluster.
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
@@ -6,22 +6,22 @@ use redlock_core::hash_tag;
 
 use super::{Address, ClientError, Command, Connection, Value};
 
-/// Asks a cluster for the masters that have hash slots.
+/// Returns the addresses of all cluster masters that own hash slots.
 ///
 /// # Errors
 ///
-/// [`ClientError`] if the cluster does not answer, or the connection does not lead to one.
+/// Returns a [`ClientError`] if the server doesn't respond or isn't part of a cluster.
 pub async fn cluster_masters(connection: &impl Connection) -> Result<Vec<Address>, ClientError> {
     let answer = connection.send(&slots_command()).await?;
     Ok(masters(answer)?.into_keys().collect())
 }
 
-/// Requests the servers of a cluster and their hash slots.
+/// Builds the command that queries the cluster's slot map.
 pub(crate) fn slots_command() -> Command<'static> {
     Command::new("CLUSTER").arg("SLOTS")
 }
 
-/// The masters in the answer to [`slots_command`], each with one of its hash slots.
+/// Parses the reply to [`slots_command`], mapping each master to one of its hash slots.
 pub(crate) fn masters(answer: Value) -> Result<BTreeMap<Address, u16>, ClientError> {
     let ranges = answer
         .into_array()
@@ -30,13 +30,13 @@ pub(crate) fn masters(answer: Value) -> Result<BTreeMap<Address, u16>, ClientErr
     masters.ok_or_else(ClientError::unexpected_answer)
 }
 
-/// Appends a hash tag to a name without braces, so that it belongs to this hash slot.
+/// Appends a hash tag that places `name` in `slot`. The name must not contain braces.
 pub(crate) fn in_hash_slot(name: &str, slot: u16) -> String {
     let tag = String::from_iter(tag_of_slot(slot).map(char::from));
     format!("{name}{{{tag}}}")
 }
 
-/// The hash slot of a key.
+/// Returns the hash slot for `key`.
 pub(crate) fn hash_slot(key: &str) -> u16 {
     crc16(hash_tag(key).unwrap_or(key).as_bytes()) % SLOTS
 }
@@ -61,10 +61,11 @@ fn master(range: Value) -> Option<(Address, u16)> {
     Some((Address { host, port }, slot))
 }
 
-/// Returns four characters from `@` to `O` that hash to this hash slot. A test shows that they
-/// exist for each slot.
+/// Returns four characters in the range `@` to `O` that hash to `slot`. A test verifies that every
+/// slot has such a tag.
 fn tag_of_slot(slot: u16) -> [u8; 4] {
-    // A search for each command would take milliseconds, and untrusted input can choose such names.
+    // Use a lookup table. Searching would cost milliseconds per command, and untrusted lock names
+    // can trigger this path.
     static TAGS: LazyLock<Vec<[u8; 4]>> = LazyLock::new(|| {
         let mut tags = vec![[0; 4]; SLOTS.into()];
         // In reverse, so that each hash slot ends up with its smallest tag.
@@ -77,7 +78,7 @@ fn tag_of_slot(slot: u16) -> [u8; 4] {
     TAGS[usize::from(slot)]
 }
 
-/// CRC-16 with the polynomial 0x1021, as the specification of Redis Cluster defines it.
+/// Computes the CRC-16 (polynomial 0x1021) defined by the Redis Cluster specification.
 fn crc16(bytes: &[u8]) -> u16 {
     let mut crc: u16 = 0;
     for byte in bytes {

@@ -1,4 +1,4 @@
-//! Logins whose credentials change: [`ChangingLogin`].
+//! Error handling for rotating credentials.
 
 use std::{
     sync::{
@@ -12,11 +12,12 @@ use async_trait::async_trait;
 
 use super::{Address, ClientError, Connector, Opened, ServerAddress, SharedConnector, Subscriber};
 
-/// Wraps a connector that gets its credentials from a provider.
+/// A wrapper for connectors that get their credentials from a provider.
 ///
-/// A rejected login is normally a permanent error, which ends every wait. But a provider can be
-/// unavailable, or learn a new password a moment after the server. So once a login has worked, this
-/// reports later failures as temporary.
+/// An authentication failure is normally a permanent error that aborts all waiting calls. However,
+/// a provider may be briefly unavailable or learn of a new password slightly after the server does.
+/// Once authentication has succeeded, this wrapper therefore reports subsequent failures as
+/// transient.
 #[derive(derive_more::Debug)]
 #[debug("ChangingLogin")]
 pub struct ChangingLogin<C> {
@@ -25,7 +26,7 @@ pub struct ChangingLogin<C> {
 }
 
 impl<C> ChangingLogin<C> {
-    /// Wraps this connector.
+    /// Wraps `connector`.
     #[must_use]
     pub const fn new(connector: SharedConnector<C>) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! The URL of a node, which may name several servers: [`NodeUrl`].
+//! Parsing of standalone, cluster and Sentinel URLs.
 
 use std::collections::{HashMap, hash_map::Entry};
 
@@ -6,75 +6,76 @@ use url::Url;
 
 use super::{ServerUrl, UrlError, UrlProblem};
 
-/// The URL of a node: one server, a cluster, or the master that sentinels name. Each is **one**
-/// node with one vote.
+/// A parsed URL for a standalone server, a Redis Cluster or a Sentinel-managed master.
 ///
-/// | node | URL |
+/// Regardless of topology, a URL describes **one** node with one vote. The formats are the same as
+/// `fred`'s:
+///
+/// | Topology | URL |
 /// |---|---|
-/// | one server | `redis://user:password@host:6379/0`: see [`ServerUrl`] |
-/// | a cluster | `redis-cluster://user:password@host:6379?node=other:6379` |
-/// | sentinels | `redis-sentinel://user:password@host:26379/0?sentinelServiceName=main&node=other:26379` |
+/// | Standalone | `redis://user:password@host:6379/0` (see [`ServerUrl`]) |
+/// | Cluster | `redis-cluster://user:password@host:6379?node=other:6379` |
+/// | Sentinel | `redis-sentinel://user:password@host:26379/0?sentinelServiceName=main&node=other:26379` |
 ///
-/// These are the forms that `fred` uses.
-///
-/// * For TLS, write `rediss` instead of `redis`. With sentinels, it applies to them and to the
-///   master.
-/// * `node` names a further server of the cluster, or a further sentinel. It can be repeated.
-/// * With sentinels, the user, password and database are those of the master. If the sentinels need
-///   a login, add `sentinelUsername` and `sentinelPassword`.
+/// * Replace `redis` with `rediss` to enable TLS. With Sentinel, this applies to both the sentinels
+///   and the master.
+/// * The `node` parameter adds another cluster member or sentinel, and may be repeated.
+/// * In a Sentinel URL, the username, password and database apply to the master. If the sentinels
+///   require authentication, add `sentinelUsername` and `sentinelPassword`.
 ///
 /// # Clusters
 ///
-/// One server is enough. Further servers help if the first is down. The label of the node is
-/// `cluster:` and the first address. A cluster has these limits:
+/// One seed server is enough, but listing more lets the node connect when the first is down. The
+/// node's label is `cluster:` followed by the first address. Clusters have the following
+/// limitations:
 ///
-/// * A failover inside the cluster can lose locks, because replication is asynchronous.
-/// * While a master is down, resources in its hash slots are unavailable. With `fred`, all
-///   resources are.
-/// * While a slot moves to another master, locks on one resource stay held. Fenced locks and
-///   locks on several resources may have to wait until the move has ended, and a held lock on
-///   several resources can be lost.
-/// * Two nodes for the same cluster are not detected. Do not create them.
+/// * Replication is asynchronous, so a failover within the cluster can lose locks.
+/// * While a master is down, the resources in its hash slots are unavailable. With `fred`, all
+///   resources are unavailable.
+/// * Single-resource locks remain held during a slot migration. Fenced and multi-resource locks may
+///   have to wait for the migration to finish, and a multi-resource lock that is already held can
+///   be lost.
+/// * Don't create multiple nodes for the same cluster. This mistake isn't detected.
 ///
 /// # Sentinels
 ///
-/// When the sentinels name another master, the node follows within about a second. Its label is
-/// `sentinel:` and the name.
+/// When the sentinels announce a new master, the node switches to it within about a second. The
+/// node's label is `sentinel:` followed by the service name.
 ///
-/// With TLS, the master's certificate must be valid for the host that the sentinels name, which is
-/// often an IP address. `sentinel announce-hostnames yes` makes them report a hostname instead.
+/// With TLS, the master's certificate must be valid for the host that the sentinels report, which
+/// is often an IP address. Set `sentinel announce-hostnames yes` to have them report a hostname
+/// instead.
 ///
 /// ## A failover can lose locks
 ///
-/// Replication is asynchronous, so a replica that is promoted may not have the latest locks.
-/// With three such nodes, one failover at the wrong moment can give two clients a majority. A
-/// former master can also grant locks for seconds after the failover. `min-replicas-to-write 1`
-/// shortens this time.
+/// Replication is asynchronous, so a promoted replica may be missing the most recent locks. Even
+/// with three such nodes, a single badly timed failover can give two clients a quorum. The old
+/// master can also keep granting locks for several seconds after the failover, although
+/// `min-replicas-to-write 1` shortens this window.
 ///
-/// Independent servers without failover are safer, and a majority of them is just as available.
-/// If you must use sentinels, protect the data with [fencing
-/// tokens](redlock_core::Capability::Fencing).
+/// A quorum of independent servers without failover is safer and just as available. If you must use
+/// Sentinel, protect your data with [fencing tokens](redlock_core::Capability::Fencing).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NodeUrl {
-    /// One server.
+    /// A standalone server.
     Server(ServerUrl),
-    /// Some servers of a cluster. There is at least one, and they differ only in host and port.
+    /// One or more seed servers for a cluster, which differ only in host and port.
     Cluster(Vec<ServerUrl>),
-    /// The master that sentinels name.
+    /// A master discovered via Sentinel.
     Sentinel(SentinelUrl),
 }
 
-/// The sentinels of a master, and the settings for that master.
+/// A parsed Sentinel URL, containing the sentinels to query and the master's connection settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SentinelUrl {
-    /// The name under which the sentinels monitor the master.
+    /// The service name under which the sentinels monitor the master.
     pub name: String,
-    /// The sentinels. There is at least one.
+    /// The sentinels to query. Never empty.
     pub sentinels: Vec<ServerUrl>,
-    /// The settings for the master. Its host and port are replaced by those that the sentinels
-    /// name.
+    /// The master's connection settings. The host and port are replaced with the address that the
+    /// sentinels report.
     pub master: ServerUrl,
 }
 
@@ -83,7 +84,7 @@ impl NodeUrl {
     ///
     /// # Errors
     ///
-    /// [`UrlError`] if it is invalid.
+    /// Returns a [`UrlError`] if the URL is invalid.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         let (scheme, rest) = text.split_once("://").unwrap_or_default();
         match scheme.to_ascii_lowercase().split_once('-') {
@@ -94,24 +95,24 @@ impl NodeUrl {
     }
 }
 
-/// The parts of a URL that names several servers.
+/// The components of a cluster or Sentinel URL.
 struct Members {
-    /// The server before the path.
+    /// The server in the URL's authority component.
     first: ServerUrl,
-    /// The servers in `node` parameters, with the settings of the first.
+    /// The servers from `node` parameters, which inherit the first server's settings.
     others: Vec<ServerUrl>,
     /// The parameters that have not been used yet.
     parameters: HashMap<String, String>,
 }
 
 impl Members {
-    /// Parses the URL `scheme://rest`, where the scheme is that of a single server.
+    /// Parses `scheme://rest`, where `scheme` has no `-cluster` or `-sentinel` suffix.
     fn parse(scheme: &str, rest: &str, default_port: u16) -> Result<Self, UrlError> {
         if !matches!(scheme, "redis" | "rediss" | "valkey" | "valkeys") {
             return Err(UrlProblem::Scheme.into());
         }
         let mut url = Url::parse(&format!("{scheme}://{rest}")).map_err(|_| UrlProblem::Syntax)?;
-        // If a password contains an unescaped `?`, its beginning would be taken for the host.
+        // An unescaped `?` in a password would cause part of it to be parsed as the host.
         if url.query().is_some_and(|query| query.contains('@')) {
             return Err(UrlProblem::Unescaped.into());
         }

@@ -1,4 +1,4 @@
-//! Waiting until a lock has reached replicas or disks: [`Durability`].
+//! Waiting for locks to be replicated or persisted.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use redlock_core::FailureKind;
 
 use crate::adapter::{ClientError, Command, Value};
 
-/// A requirement that a lock reaches replicas or disks before it counts as granted.
+/// A requirement that a lock be replicated or persisted before it counts as granted.
 ///
 /// After acquiring or extending a lock, the node sends `WAIT` or `WAITAOF` on the same connection.
-/// **The server answers no other command on that connection until then**, so all locks of the node
-/// wait. If a grant is not confirmed in time, the request fails, and the lock is released.
+/// **This blocks the connection until the server replies**, delaying all other locks on the node.
+/// If the grant isn't confirmed in time, the request fails and the lock is released.
 ///
-/// A failover is then less likely to lose a lock, but it still can: a replica without the lock may
-/// be promoted.
+/// This reduces the risk of losing a lock in a failover but doesn't eliminate it, since a replica
+/// that never received the lock may still be promoted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Durability {
     replicas: u32,
@@ -29,8 +29,9 @@ enum Medium {
 }
 
 impl Durability {
-    /// Requires that this many replicas receive the grant (`WAIT`) within this time. The time must
-    /// be shorter than the response timeout of the node and the node timeout of the lock.
+    /// Requires `replicas` replicas to acknowledge the grant within the given time, using `WAIT`.
+    ///
+    /// `within` must be shorter than both the node's response timeout and the lock's node timeout.
     #[must_use]
     pub const fn replicated(replicas: u32, within: Duration) -> Self {
         Self {
@@ -40,8 +41,10 @@ impl Durability {
         }
     }
 
-    /// Requires that the server and this many replicas write the grant to disk (`WAITAOF`) within
-    /// this time. This needs `appendonly yes`, and Redis 7.2 or Valkey.
+    /// Requires the server and `replicas` replicas to write the grant to disk within the given
+    /// time, using `WAITAOF`.
+    ///
+    /// The server must be running Valkey or at least Redis 7.2, with `appendonly yes`.
     #[must_use]
     pub const fn written(replicas: u32, within: Duration) -> Self {
         Self {
@@ -51,7 +54,7 @@ impl Durability {
         }
     }
 
-    /// The command that waits until the last change is this durable.
+    /// Builds the command that waits for the last write to become durable.
     pub(crate) fn command(self) -> Command<'static> {
         // Send at least 1 ms, because Redis treats a timeout of zero as unlimited.
         let millis = u64::try_from(self.within.as_millis())
@@ -64,12 +67,12 @@ impl Durability {
         command.arg(u64::from(self.replicas)).arg(millis)
     }
 
-    /// Checks that the answer to [`command`](Self::command) meets the requirement.
+    /// Checks that the reply to [`command`](Self::command) meets the requirement.
     pub(crate) fn check(self, answer: Value) -> Result<(), ClientError> {
         let required = i64::from(self.replicas);
         let is_durable = match answer {
             Value::Int(count) => count >= required,
-            // `WAITAOF` counts the server itself, and then its replicas.
+            // `WAITAOF` returns the local count followed by the replica count.
             Value::Array(counts) => {
                 matches!(counts[..], [Value::Int(1..), Value::Int(count)] if count >= required)
             }
@@ -79,7 +82,7 @@ impl Durability {
             return Ok(());
         }
         let within = self.within;
-        let reason = format!("the lock has not reached enough replicas or disks within {within:?}");
+        let reason = format!("the lock did not reach enough replicas or disks within {within:?}");
         Err(ClientError::new(FailureKind::Other, reason))
     }
 }

@@ -1,27 +1,30 @@
-//! Whether a server keeps its locks in a restart, for the strict setting and for `redlock doctor`.
+//! Persistence checks shared by strict mode and `redlock doctor`.
 
-/// Why a server may forget held locks. `Display` continues a sentence about the server.
+/// The reason a server may lose held locks on restart.
+///
+/// The `Display` output is a sentence fragment whose subject is the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum PersistenceRisk {
-    /// It has no append-only file.
-    #[display("can forget held locks in a restart: set appendonly yes and appendfsync always")]
+    /// The append-only file is disabled.
+    #[display("can lose held locks on restart: set appendonly yes and appendfsync always")]
     NotWritten,
-    /// It answers before its file is on the disk.
-    #[display("can forget held locks in a restart: set appendonly yes and appendfsync always")]
+    /// The server acknowledges writes before syncing them to disk.
+    #[display("can lose held locks on restart: set appendonly yes and appendfsync always")]
     NotSynced,
-    /// It does so while it rewrites that file.
-    #[display("can forget held locks in a restart: set no-appendfsync-on-rewrite no")]
+    /// The server skips syncing while it rewrites the append-only file.
+    #[display("can lose held locks on restart: set no-appendfsync-on-rewrite no")]
     NotSyncedDuringRewrite,
-    /// It hides its settings.
-    #[display("does not show its appendfsync: allow +config|get")]
+    /// The server doesn't expose its persistence settings.
+    #[display("does not report its appendfsync setting: allow +config|get")]
     Unknown,
 }
 
 impl PersistenceRisk {
-    /// The pattern for `CONFIG GET` that matches the settings which matter.
+    /// A `CONFIG GET` pattern that matches the relevant settings.
     pub const SETTINGS: &str = "*appendfsync*";
 
-    /// Finds the risk, if any. `field` returns a field of `INFO`, or one of those settings.
+    /// Returns the server's risk, if any. `field` looks up an `INFO` field or one of the
+    /// [`SETTINGS`](Self::SETTINGS).
     pub fn of<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Option<Self> {
         if field("aof_enabled") != Some("1") {
             return Some(Self::NotWritten);

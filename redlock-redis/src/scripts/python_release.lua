@@ -1,6 +1,7 @@
--- Deletes a lock of python-redis-lock if it has this token, and leaves a signal. Returns OK or a refusal.
+-- Deletes a python-redis-lock lock if the token matches, and signals a waiter. Returns OK or a
+-- refusal.
 --
--- Errors about the signal are ignored: a server over its memory limit must still release.
+-- Signaling errors are ignored, because releasing must work even on a server that is out of memory.
 local key, signal = KEYS[1], KEYS[2]
 local token = ARGV[1]
 local signal_lifetime = ARGV[2] -- milliseconds

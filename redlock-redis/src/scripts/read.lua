@@ -1,2 +1,3 @@
--- Returns a cached value, or nil. A client or a proxy could send a plain GET to a replica that lags.
+-- Returns a cached value, or nil. This is a script because a client or proxy could route a plain
+-- GET to a lagging replica.
 return redis.call('GET', KEYS[1])

@@ -144,7 +144,10 @@ async fn a_server_that_becomes_a_replica_is_rejected(adapter: Adapter) {
     for _ in 0..2 {
         let error = acquire(&node).await.unwrap_err();
         assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-        assert!(error.to_string().contains("it is a replica"), "{error}");
+        assert!(
+            error.to_string().contains("the server is a replica"),
+            "{error}"
+        );
     }
     server.promote().unwrap();
     until(RETURN, || async { acquire(&node).await.is_ok() }).await;

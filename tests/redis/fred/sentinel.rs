@@ -92,7 +92,10 @@ async fn after_a_failover_the_new_master_votes() {
         .unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-    assert!(error.to_string().contains("it is a replica"), "{error}");
+    assert!(
+        error.to_string().contains("the server is a replica"),
+        "{error}"
+    );
 }
 
 #[tokio::test]

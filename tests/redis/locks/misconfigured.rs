@@ -69,7 +69,7 @@ async fn a_port_with_another_protocol_is_reported() {
             thread::spawn(move || client.read_to_end(&mut Vec::new()));
         }
     });
-    assert_fails_immediately(&url, "this is not the port of a Redis or Valkey server").await;
+    assert_fails_immediately(&url, "the service on this port is not Redis or Valkey").await;
 }
 
 #[tokio::test]
@@ -87,7 +87,7 @@ async fn a_key_that_is_not_a_lock_ends_a_wait_immediately() {
     assert!(
         error
             .to_string()
-            .contains("the name of a key of another type"),
+            .contains("collides with a key of another type"),
         "{error}"
     );
 }

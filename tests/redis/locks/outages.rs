@@ -106,7 +106,7 @@ async fn servers_that_have_become_replicas_do_not_vote(libraries: Libraries) {
     let error = redlock.lock("r").try_acquire().await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     assert_eq!(
-        error.to_string().matches("it is a replica").count(),
+        error.to_string().matches("the server is a replica").count(),
         3,
         "{error}"
     );

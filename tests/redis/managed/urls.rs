@@ -192,8 +192,5 @@ async fn a_private_authority_and_a_client_certificate_work() {
     let error = node(&server.url(), Some(b"secret".to_vec())).unwrap_err();
     assert!(error.to_string().contains("not valid PEM"), "{error}");
     let error = node("redis://127.0.0.1", None).unwrap_err();
-    assert!(
-        error.to_string().contains("does not ask for TLS"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("TLS is not enabled"), "{error}");
 }

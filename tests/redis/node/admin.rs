@@ -210,14 +210,14 @@ async fn a_listing_ends_even_if_the_server_never_reports_the_end(adapter: Adapte
     let page = node.list("", None).await.unwrap();
     let error = node.list("", page.next.as_ref()).await.unwrap_err();
     assert!(
-        error.to_string().contains("never reports the end"),
+        error.to_string().contains("scan does not terminate"),
         "{error}"
     );
     // A scan that keeps returning new cursors must also stop, at the page limit.
     let last = redlock_core::Cursor::new(*b"7 10000000 0 ");
     let error = node.list("", Some(&last)).await.unwrap_err();
     assert!(
-        error.to_string().contains("never reports the end"),
+        error.to_string().contains("scan does not terminate"),
         "{error}"
     );
 }

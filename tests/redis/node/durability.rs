@@ -84,7 +84,7 @@ async fn a_grant_that_is_not_replicated_in_time_is_an_error(adapter: Adapter) {
                 (error.kind(), error.delivery()),
                 (FailureKind::Other, Delivery::Unknown)
             );
-            assert!(error.to_string().contains("has not reached"), "{error}");
+            assert!(error.to_string().contains("did not reach"), "{error}");
             assert!(exists(&master, "r"));
         }
         assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());

@@ -138,7 +138,7 @@ async fn after_the_last_count_no_lock_is_granted(adapter: Adapter) {
     let error = error.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected);
     assert_eq!(error.delivery(), Delivery::Refused);
-    assert!(error.to_string().contains("reached its end"), "{error}");
+    assert!(error.to_string().contains("reached its maximum"), "{error}");
     assert!(!exists(&server, "r"));
     assert_eq!(server.cmd::<u64>(&["GET", COUNTER]).unwrap(), last);
 }

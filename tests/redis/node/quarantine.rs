@@ -263,7 +263,7 @@ async fn a_ttl_longer_than_the_quarantine_is_rejected(adapter: Adapter) {
         assert!(
             error
                 .to_string()
-                .contains("901ms is longer than the quarantine allows, 900ms"),
+                .contains("901ms exceeds the restart quarantine's maximum of 900ms"),
             "{error}"
         );
     }
@@ -318,7 +318,7 @@ async fn a_quarantine_needs_permission_for_info(adapter: Adapter) {
         for error in errors {
             assert_eq!(error.kind(), FailureKind::Unsupported, "{error}");
             assert_eq!(error.delivery(), Delivery::Refused, "{error}");
-            assert!(error.to_string().contains("needs INFO"), "{error}");
+            assert!(error.to_string().contains("requires INFO"), "{error}");
         }
     }
     assert!(!exists(&server, "r"));

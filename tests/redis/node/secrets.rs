@@ -100,7 +100,7 @@ fn an_invalid_url_is_not_shown() {
     let error = RedisNode::open_all(&urls).unwrap_err();
     hidden(&shown(&error));
     assert!(
-        error.to_string().starts_with("url 2 is not a valid URL"),
+        error.to_string().starts_with("URL 2: not a valid URL"),
         "{error}"
     );
     assert_eq!(

@@ -30,9 +30,7 @@ async fn without_sentinels_the_node_is_unreachable() {
     assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent);
     assert!(
-        error
-            .to_string()
-            .contains("none of its sentinels has answered"),
+        error.to_string().contains("no sentinel responded"),
         "{error}"
     );
     deployment.sentinels()[0].restart().unwrap();
@@ -41,7 +39,7 @@ async fn without_sentinels_the_node_is_unreachable() {
     let unknown = open(&sentinel_url("unknown", &deployment.urls()));
     let error = unknown.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
-    let words = "sentinel:unknown rejected the request: its sentinels know no master of this name";
+    let words = "sentinel:unknown rejected the request: the sentinels do not monitor a master with this name";
     assert_eq!(error.to_string(), words);
 }
 
@@ -65,9 +63,7 @@ async fn sentinels_and_master_have_separate_passwords() {
     let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
     assert!(
-        error
-            .to_string()
-            .contains("none of its sentinels has answered"),
+        error.to_string().contains("no sentinel responded"),
         "{error}"
     );
 }

@@ -273,9 +273,7 @@ async fn a_cursor_for_other_masters_is_rejected(adapter: Adapter) {
             (FailureKind::Rejected, Delivery::NotSent)
         );
         assert!(
-            error
-                .to_string()
-                .contains("the masters of the cluster have changed"),
+            error.to_string().contains("the cluster's masters changed"),
             "{error}"
         );
     }
@@ -305,9 +303,7 @@ async fn listing_fails_if_a_master_is_replaced_meanwhile(adapter: Adapter) {
         .await;
         let error = list(&node, Some(from)).await.unwrap_err();
         assert!(
-            error
-                .to_string()
-                .contains("the masters of the cluster have changed"),
+            error.to_string().contains("the cluster's masters changed"),
             "{error}"
         );
     }

@@ -9,7 +9,7 @@ local LARGEST_EXACT_NUMBER = 9007199254740991
 function counters.read(key)
   local stored = redis.call('GET', key)
   if stored and not string.match(stored, '^%d+$') then
-    error({err = 'NOCOUNT the counter of the resource is not a number'})
+    error({err = 'NOCOUNT the fencing counter is not a number'})
   end
   return stored and tonumber(stored)
 end
@@ -19,17 +19,17 @@ local function write(key, count, lifetime)
   return count
 end
 
--- Stores one more than the largest of the count, the clock and a plausible hint. After a failover, the count can be
--- out of date.
+-- Stores max(count, clock, hint) + 1, ignoring an implausible hint. The count alone isn't enough,
+-- because it can be stale after a failover.
 function counters.increment(key, count, hint, now, lifetime)
   count = math.max(count or 0, now, hint <= now + DAY and hint or 0) + 1
   if count > LARGEST_EXACT_NUMBER then
-    error({err = 'NOCOUNT the counter of the resource has reached its end'})
+    error({err = 'NOCOUNT the fencing counter has reached its maximum value'})
   end
   return write(key, count, lifetime)
 end
 
--- Stores the larger of the count and a plausible fence.
+-- Stores max(count, fence), ignoring an implausible fence.
 function counters.raise(key, count, fence, now, lifetime)
   return write(key, math.max(count or now, fence <= now + 3 * DAY and fence or 0), lifetime)
 end

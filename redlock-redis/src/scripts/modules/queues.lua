@@ -1,19 +1,20 @@
--- A queue is a sorted set of tickets with equal scores, so it has the order of their texts.
+-- Wait queues. A queue is a sorted set of tickets with equal scores, ordered lexicographically.
 --
--- Its name is an argument and not a key. As a key, it would fail the whole script if the user may not access it, or
--- while its hash slot moves. All errors about it are ignored.
+-- Queue names are passed in ARGV rather than KEYS. Declaring them as keys would fail the whole
+-- script if the ACL denies access or the hash slot is migrating. All queue errors are ignored.
 --
--- A `lock` is a table with the names of its `key` and its `queue`, and the `value` that the script has found in the key.
+-- A `lock` is a table containing its `key` and `queue` names and the `value` read from the key.
 local queues = {}
 
 local RESERVED, TICKET_LENGTH = 'redlocks:reserved:', 32
 
--- The expiry of a queue also times its throttle interval, which so needs no key of its own. A release that notifies all
--- waiters sets the longer of these two lifetimes. The throttle interval lasts until only the shorter one is left.
+-- The queue's TTL doubles as the throttle timer, which saves a key. A release that notifies all
+-- waiters sets the longer of these lifetimes, and throttling lasts until the TTL drops to the
+-- shorter one.
 local LIFETIME, THROTTLED_LIFETIME = 14900, 15000
 
--- The first ticket of a queue for the index 0, and the last one for -1. The index is a text, because the server is slow
--- to format a number.
+-- Returns the ticket at `index` ('0' is the first, '-1' the last). The index is a string because
+-- the server is slow to format numbers.
 local function ticket_at(queue, index)
   local found = redis.pcall('ZRANGE', queue, index, index)
   return type(found) == 'table' and found[1]
@@ -23,7 +24,8 @@ local function remaining_life(queue)
   return tonumber(redis.pcall('PTTL', queue)) or 0
 end
 
--- The ticket for which the lock is reserved, if any. A reservation in an unknown format counts as a holder.
+-- Returns the ticket the lock is reserved for, if any. A reservation in an unknown format is
+-- treated as a holder.
 local function reservation(lock)
   return lock.value and #lock.value == #RESERVED + TICKET_LENGTH
     and string.match(lock.value, '^' .. RESERVED .. '(%d+:%d+:%d+)$')
@@ -33,25 +35,25 @@ local function number(ticket)
   return ticket and tonumber(string.match(ticket, '^%d+')) or 0
 end
 
--- The highest number of a waiting ticket, or 0.
+-- Returns the highest waiting ticket number, or 0.
 function queues.last_number(lock)
   return math.max(number(ticket_at(lock.queue, '-1')), number(reservation(lock)))
 end
 
--- The number of the ticket that is served next, or 0.
+-- Returns the number of the next ticket to be served, or 0.
 function queues.first_number(lock)
   return number(reservation(lock) or ticket_at(lock.queue, '0'))
 end
 
--- Whether an acquire may set the key. `ticket` is false if it has none.
+-- Returns whether an acquire may set the key. `ticket` is false for a request without a ticket.
 function queues.is_free_for(lock, ticket)
   local reserved = reservation(lock)
   return not lock.value or reserved and ticket and ticket <= reserved
 end
 
 function queues.join(lock, ticket)
-  -- While a hash slot moves, this fails unless the server has both keys. A second copy of the queue would stop the
-  -- move.
+  -- During a slot migration, this fails unless both keys are on this server. Creating a second copy
+  -- of the queue would halt the migration.
   local is_here = type(redis.pcall('EXISTS', lock.key, lock.queue)) == 'number'
   if is_here and type(redis.pcall('ZADD', lock.queue, 0, ticket)) == 'number' then
     if remaining_life(lock.queue) < LIFETIME then
@@ -64,10 +66,10 @@ function queues.join(lock, ticket)
   end
 end
 
--- Stores the ticket of an acquire that these locks have refused.
+-- Enqueues the ticket after `locks` refused an acquire.
 --
--- A ticket that already waits for one of them joins no other queue. Otherwise, a waiter that is blocked by one key for
--- a long time would get one useless reservation after another for the other keys.
+-- A ticket that is already queued for one of the locks doesn't join the other queues. Otherwise, a
+-- waiter blocked on one key for a long time would keep receiving useless reservations for the rest.
 function queues.join_after_refusal(locks, ticket)
   for _, lock in ipairs(locks) do
     if #locks > 1 and redis.pcall('ZREM', lock.queue, ticket) == 1 then
@@ -79,11 +81,11 @@ function queues.join_after_refusal(locks, ticket)
   end
 end
 
--- Removes the ticket of an acquire that has set the key. A ticket that it has displaced returns to the queue.
+-- Dequeues the ticket after a successful acquire, and requeues any ticket it displaced.
 function queues.leave_after_grant(lock, ticket)
   local reserved = reservation(lock)
   if not reserved then
-    -- A key has expired, so the waiters that are still alive are about to send their tickets again.
+    -- The key expired, so clear the queue. Live waiters are about to resend their tickets.
     redis.pcall('DEL', lock.queue)
     return
   end
@@ -93,8 +95,8 @@ function queues.leave_after_grant(lock, ticket)
   end
 end
 
--- Reserves a key that was just deleted for the first ticket, and notifies waiters. During the throttle interval, that
--- is only the waiter with this ticket.
+-- Reserves a just-deleted key for the first ticket in the queue and notifies waiters. While
+-- throttled, only that ticket's owner is notified.
 function queues.pass_on(lock)
   local channel = string.gsub(lock.queue, '^redlocks:queue', 'redlocks:released')
   local first = ticket_at(lock.queue, '0')

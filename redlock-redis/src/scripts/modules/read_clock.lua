@@ -1,4 +1,4 @@
--- Returns the time of the server in microseconds. Call it before the first write.
+-- Returns the server's time in microseconds. Must be called before the first write.
 return function()
   if redis.replicate_commands then
     redis.replicate_commands()

@@ -1,12 +1,12 @@
--- Like GET, but copies only 1,025 bytes, which is enough to see that a value is too long for a token. Also returns the
--- remaining milliseconds.
+-- Like GET, but copies at most 1,025 bytes, which is enough to tell that a value is too long to be
+-- a token. Also returns the remaining TTL in milliseconds.
 return function(key)
   local remaining = redis.call('PTTL', key)
   if remaining == -2 then
     return false
   end
   local value = redis.pcall('GETRANGE', key, 0, 1024)
-  -- The user may have no permission for GETRANGE. It returns '' if the key has just expired.
+  -- Fall back to GET if the ACL denies GETRANGE, or if it returned '' for a just-expired key.
   if type(value) ~= 'string' or value == '' then
     value = redis.call('GET', key)
   end

@@ -1,7 +1,7 @@
--- Starts a quarantine of `length` microseconds if the server has restarted. Returns the milliseconds until its end,
--- which are not positive once it has ended.
+-- Starts a quarantine of `length` microseconds if the server has restarted. Returns the remaining
+-- time in milliseconds, which is zero or negative once the quarantine is over.
 --
--- `epoch_key` stores the run_id of the server, and when that was first seen.
+-- `epoch_key` stores the server's run_id and the time it was first seen.
 return function(epoch_key, length, now)
   local info = redis.pcall('INFO', 'server')
   if type(info) == 'table' then
