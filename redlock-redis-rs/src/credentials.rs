@@ -1,4 +1,4 @@
-//! Credentials that change: [`Provider`].
+//! Support for rotating credentials.
 
 use std::sync::Arc;
 
@@ -9,17 +9,18 @@ use redlock_redis::ClientError;
 
 use crate::connection::client_error;
 
-/// A provider of credentials that all connections of a node share.
+/// A credentials provider shared by all of a node's connections.
 #[derive(Clone)]
 pub(crate) struct Provider(pub(crate) Arc<dyn StreamingCredentialsProvider>);
 
 impl Provider {
-    /// Returns the same client with the current credentials, for connections that take no provider.
+    /// Returns a copy of `client` with the current credentials, for connection types that don't
+    /// accept a provider.
     pub(crate) async fn log_in(&self, client: &Client) -> Result<Client, ClientError> {
         let Some(login) = self.subscribe().next().await else {
             return Err(ClientError::not_sent(
                 FailureKind::Misconfigured,
-                "the provider has no credentials",
+                "the provider returned no credentials",
             ));
         };
         let login = login.map_err(client_error)?;
