@@ -1,4 +1,4 @@
-//! Passes the commands of a node to `fred`: [`FredConnection`].
+//! The [`Connection`] implementation for `fred`.
 
 use fred::interfaces::ClientLike;
 use futures::{FutureExt, future};
@@ -6,7 +6,7 @@ use redlock_redis::{ClientError, Command, Connection, Opened, Value};
 
 use crate::{link::Link, redirection::DirectConnections};
 
-/// A client of `fred`, as a [`FredNode`](crate::FredNode) uses it.
+/// The `fred` connection used by a [`FredNode`](crate::FredNode).
 #[derive(Clone, derive_more::Debug)]
 #[debug("FredConnection")] // omits the settings, which may contain a password
 pub struct FredConnection {
@@ -23,7 +23,7 @@ impl FredConnection {
         }
     }
 
-    /// The connection as a connector returns it.
+    /// Wraps `link` in an [`Opened`] that reports when the link closes.
     pub(crate) fn opened(link: Link) -> Opened<Self> {
         Opened::until(link.ended(), Self::new(link))
     }

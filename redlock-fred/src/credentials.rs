@@ -1,4 +1,4 @@
-//! Credentials that change.
+//! Support for rotating credentials.
 
 use std::sync::Arc;
 
@@ -8,10 +8,9 @@ use fred::{
 };
 use redlock_core::async_trait;
 
-/// Returns a configuration whose connections ask the provider of credentials only when they
-/// connect.
+/// Disables periodic credential refresh, so that the provider is only queried when connecting.
 ///
-/// This is for connections that last only a moment, and for subscribers, which cannot log in again.
+/// Used for short-lived connections and for subscribers, which can't reauthenticate.
 pub(crate) fn without_refresh(mut config: Config) -> Config {
     if let Some(provider) = config.credential_provider.take() {
         config.credential_provider = Some(Arc::new(WithoutRefresh(provider)));

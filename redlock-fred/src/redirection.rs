@@ -1,9 +1,9 @@
-//! Follows the redirections of a cluster.
+//! Handling of Redis Cluster redirections.
 //!
-//! `fred` 10.1 cannot be left to do this. After an `ASK`, it sends the command to the old server
-//! again. It also takes the next reply of the new server for the reply to `ASKING`, even if another
-//! command is still waiting for it. That command then gets `OK`, which for an acquire would mean a
-//! second holder.
+//! We can't leave this to `fred` 10.1. After an `ASK`, it resends the command to the old server. It
+//! also treats the new server's next reply as the reply to `ASKING`, even if that reply belongs to
+//! another in-flight command. The other command then receives `OK`, which would violate mutual
+//! exclusion if it was an acquire.
 
 use std::{
     collections::HashMap,
@@ -26,19 +26,18 @@ use crate::{
     link::{Link, Traffic},
 };
 
-/// Idle connections to single servers of a cluster, at most one for each.
+/// A pool of idle connections to individual cluster members, at most one per server.
 ///
-/// A command takes a connection out while it uses it, because `ASKING` applies to whichever command
-/// comes next.
+/// Connections are checked out exclusively, because `ASKING` applies to whichever command comes
+/// next.
 #[derive(Clone, Default)]
 pub(crate) struct DirectConnections(Arc<Mutex<HashMap<Server, Link>>>);
 
 impl DirectConnections {
-    /// Sends a command that the cluster has redirected. The server that redirected it has not run
-    /// it.
+    /// Resends a command that was redirected, and therefore not executed.
     ///
-    /// Each step uses a connection to a single server, on which `fred` returns the redirection
-    /// itself. This only happens while the command's hash slot is moving, and once afterwards.
+    /// Each hop uses a non-cluster connection, on which `fred` returns redirections to the caller.
+    /// This path is only taken while the command's hash slot is migrating, and once afterward.
     pub(crate) async fn follow_redirections(
         &self,
         cluster: &Client,
@@ -87,8 +86,8 @@ impl DirectConnections {
             ..without_refresh(cluster)
         };
         let (caller, opened) = oneshot::channel();
-        // Connecting to a distant server can take longer than the caller waits. The next one then
-        // gets the connection.
+        // Connecting to a distant server can outlast the caller's timeout. In that case, keep the
+        // connection for the next caller.
         tokio::spawn(async move {
             let result = Link::open(config, Traffic::Commands, CONNECT_TIMEOUT).await;
             let unclaimed = caller.send(result).err();
@@ -98,7 +97,7 @@ impl DirectConnections {
         });
         opened
             .await
-            .unwrap_or_else(|_| Err(ClientError::closed("the runtime has ended")))
+            .unwrap_or_else(|_| Err(ClientError::closed("the runtime shut down")))
     }
 
     fn put(&self, server: Server, connection: Link) {
@@ -109,11 +108,11 @@ impl DirectConnections {
 fn still_moving() -> ClientError {
     ClientError::not_sent(
         FailureKind::Resharding,
-        "the servers disagree about its slot",
+        "the servers disagree about which one owns the hash slot",
     )
 }
 
-/// Enough for the former owner, the current owner, and the server to which the hash slot is moving.
+/// Enough hops to visit the slot's previous owner, its current owner and the migration target.
 const MOST_STEPS: usize = 3;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! Translates the replies and errors of `fred`.
+//! Conversions from `fred`'s reply and error types.
 
 use fred::{
     error::{Error, ErrorKind},
@@ -31,12 +31,12 @@ pub(crate) fn value(frame: Resp3Frame) -> Result<Value, ClientError> {
 pub(crate) fn client_error(error: &Error) -> ClientError {
     let kind = match error.kind() {
         ErrorKind::Timeout => FailureKind::TimedOut,
-        // This is how `fred` reports a connection that closed during the login.
+        // This is how `fred` reports a disconnect during authentication.
         ErrorKind::Protocol if error.details() == "Expected string." => FailureKind::Closed,
         ErrorKind::Protocol | ErrorKind::Parse | ErrorKind::NotFound => FailureKind::Protocol,
         ErrorKind::Auth => FailureKind::Misconfigured,
         ErrorKind::Cluster | ErrorKind::InvalidCommand => FailureKind::Rejected,
-        // `fred` returns `Unknown` when, among other things, its connection task has ended.
+        // `fred` returns `Unknown` when, among other things, its connection task has exited.
         ErrorKind::IO | ErrorKind::Canceled | ErrorKind::Unknown => FailureKind::Closed,
         #[cfg(any(feature = "tls-ring", feature = "tls-aws-lc"))]
         ErrorKind::Tls => FailureKind::Closed,
@@ -45,16 +45,15 @@ pub(crate) fn client_error(error: &Error) -> ClientError {
     ClientError::new(kind, describe(error.details()))
 }
 
-/// The error reply that `fred` has wrapped in this error, if there is one. It begins with a code in
-/// capitals.
+/// Extracts the server's error reply, if any, which is recognized by its uppercase error code.
 pub(crate) fn server_error(error: &Error) -> Option<ClientError> {
     let code = error.details().split(' ').next().unwrap_or_default();
     let is_code = code.len() > 1 && code.bytes().all(|byte| byte.is_ascii_uppercase());
     is_code.then(|| ClientError::Server(ServerError::new(error.details())))
 }
 
-/// Converts the error that `fred` returns instead of following a redirection. It does not name the
-/// new server.
+/// Converts the error that `fred` returns instead of following a redirection. The error doesn't
+/// include the target server.
 pub(crate) fn redirected(error: &Error) -> Option<ClientError> {
     let is_redirected =
         *error.kind() == ErrorKind::Routing && error.details() == "Too many redirections.";

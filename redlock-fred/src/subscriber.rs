@@ -1,4 +1,4 @@
-//! Published messages: [`FredSubscriber`].
+//! The [`Subscriber`] implementation for `fred`.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::{
     reply::client_error,
 };
 
-/// A connection that receives published messages.
+/// A pub/sub connection.
 ///
 /// `fred` discards a successful reply to `SUBSCRIBE`, but assigns an error reply to the next
 /// pending command, which would shift all later replies. This type therefore always keeps one
@@ -28,10 +28,10 @@ use crate::{
 pub(crate) struct FredSubscriber {
     connection: FredConnection,
     messages: Receiver<Message>,
-    /// The unanswered command. `None` before the first subscription, and after an error.
+    /// The pending command. `None` before the first subscription and after an error.
     unanswered: Option<Answer>,
-    /// Set when it is unknown which command the next reply belongs to. The connection then counts
-    /// as closed.
+    /// Set once replies can no longer be matched to commands. The connection is then treated as
+    /// closed.
     is_out_of_step: bool,
 }
 
@@ -52,7 +52,7 @@ impl FredSubscriber {
         let link = Link::open(without_refresh(config), Traffic::Notifications, timeout).await?;
         let messages = link.client().message_rx();
         let connection = FredConnection::new(link);
-        // The name is only for operators, so the server may refuse it.
+        // The connection name is only a diagnostic aid, so ignore failures.
         let _ = connection.send(&Command::set_name()).await;
         let subscriber = Self {
             connection,
@@ -63,7 +63,7 @@ impl FredSubscriber {
         Ok(Opened::new(Box::new(subscriber)))
     }
 
-    /// Sends SUBSCRIBE or UNSUBSCRIBE. Returns the error of the server if it refuses.
+    /// Sends `SUBSCRIBE` or `UNSUBSCRIBE`. The inner error is the server's rejection, if any.
     async fn change(
         &mut self,
         change: Change,
@@ -93,8 +93,8 @@ impl FredSubscriber {
             return Ok(Ok(()));
         };
         if refusal.code() != "NOPERM" {
-            // A server that is loading accepts subscriptions, but no `PING`. So it is unknown which
-            // command was rejected.
+            // A server that is loading its dataset accepts subscriptions but rejects `PING`, so we
+            // can't tell which command failed.
             self.is_out_of_step = true;
             return Ok(Err(refusal));
         }
@@ -106,13 +106,13 @@ impl FredSubscriber {
                     last.await?;
                 }
             }
-            // The user has no permission for `PING`, so it is unknown how many answers will follow.
+            // The ACL denies `PING`, so we can't tell how many replies will follow.
             Err(_) => self.is_out_of_step = true,
         }
         Ok(Err(refusal))
     }
 
-    /// Sends a `PING`, and returns the next answer of the server, which can be an error.
+    /// Sends a `PING` and returns the server's next reply, which may be an error.
     async fn next_answer(&mut self) -> Result<Result<Value, ServerError>, ClientError> {
         let mut ping = self.send("PING", Vec::new());
         let answer = match self.unanswered.take() {

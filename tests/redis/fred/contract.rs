@@ -40,6 +40,6 @@ fn an_invalid_configuration_is_rejected_when_the_node_is_created() {
     let error = FredNode::new(settings).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "the field `username` of the configuration is set without a `password`, so it is not used"
+        "configuration field `username` has no effect without a `password`"
     );
 }
