@@ -17,7 +17,7 @@ impl ServerTime {
         Self(millis.saturating_mul(1_000_000))
     }
 
-    /// The time of day of this machine.
+    /// Returns the system's wall-clock time.
     #[cfg(feature = "tokio")]
     pub(crate) fn time_of_day() -> Self {
         Self(nanos(std::time::UNIX_EPOCH.elapsed().unwrap_or_default()))
@@ -27,12 +27,12 @@ impl ServerTime {
         self.0
     }
 
-    /// Whole microseconds.
+    /// Returns the reading in whole microseconds.
     pub(crate) const fn micros(self) -> u64 {
         self.0 / 1000
     }
 
-    /// Whole milliseconds, the precision of TTLs.
+    /// Returns the reading in whole milliseconds, which is the resolution of TTLs.
     pub(crate) const fn millis(self) -> u64 {
         self.0 / 1_000_000
     }
@@ -43,11 +43,11 @@ impl ServerTime {
 pub(crate) struct ClockRate(u64);
 
 impl ClockRate {
-    /// The clock runs `rate` times as fast as true time.
+    /// Creates the rate for a clock that runs `rate` times as fast as true time.
     ///
     /// # Panics
     ///
-    /// If the rate is negative, infinite or not a number.
+    /// Panics if `rate` is negative, infinite or NaN.
     #[track_caller]
     pub(crate) fn new(rate: f64) -> Self {
         assert!(
@@ -61,7 +61,7 @@ impl ClockRate {
 
 /// A clock that runs at its own rate, and can jump.
 ///
-/// It calculates with integers, so its readings are the same on every machine.
+/// It uses integer arithmetic so that its readings are identical on every machine.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SteppableClock {
     /// When the rate or the reading was last changed.
@@ -72,12 +72,12 @@ pub(crate) struct SteppableClock {
 }
 
 impl SteppableClock {
-    /// A clock that runs as fast as true time.
+    /// Creates a clock with no drift.
     pub(crate) const fn new(now: Moment) -> Self {
         Self::starting(now, START)
     }
 
-    /// A clock that runs as fast as true time and shows `reading` at `now`.
+    /// Creates a clock with no drift that shows `reading` at `now`.
     pub(crate) const fn starting(now: Moment, reading: ServerTime) -> Self {
         Self {
             changed_at: now,
@@ -86,14 +86,14 @@ impl SteppableClock {
         }
     }
 
-    /// The reading at `now`.
+    /// Returns the reading at `now`.
     pub(crate) fn read(&self, now: Moment) -> ServerTime {
         let passed = now.since(self.changed_at).as_nanos() * u128::from(self.rate.0);
         let passed = u64::try_from(passed / u128::from(SECOND)).unwrap_or(u64::MAX);
         ServerTime(self.reading.0.saturating_add(passed))
     }
 
-    /// The first moment since the last change at which the reading is at least `time`.
+    /// Returns the first moment since the last change at which the reading is at least `time`.
     ///
     /// A stopped clock may never reach `time`. In that case, the result is later than the end of
     /// any simulation.
@@ -137,8 +137,8 @@ fn nanos(duration: Duration) -> u64 {
 
 const SECOND: u64 = 1_000_000_000;
 
-/// The first reading of a server's clock: about 56 years after 1970, as on a real server. It leaves
-/// room for jumps in both directions.
+/// The initial reading of a server's clock. About 56 years after the Unix epoch is realistic, and
+/// leaves room for jumps in both directions.
 const START: ServerTime = ServerTime(56 * 365 * 24 * 3600 * SECOND);
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
-//! Checks whether a node follows the contract of [`LockNode`].
+//! A test suite that checks whether a node satisfies the [`LockNode`] contract.
 //!
-//! Implement [`Subject`] for your store. [`conformance_tests!`](crate::conformance_tests) then
-//! creates a test for each [`Rule`]. [`Report::of`] checks all rules, and can compare several
-//! nodes.
+//! To test your own backend, implement [`Subject`] for it and invoke
+//! [`conformance_tests!`](crate::conformance_tests), which generates one test per [`Rule`].
+//! Alternatively, [`Report::of`] checks all the rules in one call and returns a report that you can
+//! use to compare implementations.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -26,12 +27,16 @@
 //! # }
 //! ```
 //!
-//! Rules about features that a node does not [support](redlock_core::NodeInfo::supports) are not
-//! applicable. A node that reports a feature and then answers "unsupported" fails.
+//! A rule that covers a capability the node doesn't [support](redlock_core::NodeInfo::supports) is
+//! reported as not applicable. However, a node that advertises a capability and then returns an
+//! "unsupported" error for it fails the suite.
 //!
-//! The suite uses a healthy store with little data, on one machine. So it cannot see locks that are
-//! evicted or lost in a crash or failover, or a node that relies on the clock of its client. Nor
-//! can it see a repeated reset that deletes the next holder's lock, because it loses no replies.
+//! # Limitations
+//!
+//! The suite runs on a single machine, against a healthy server that holds little data. It
+//! therefore can't detect locks that are evicted or lost in a crash or failover, or a node that
+//! relies on the client's clock. Because the suite never drops a response, it also can't detect a
+//! retried reset that deletes the next holder's lock.
 
 mod admin;
 mod concurrency;
@@ -60,24 +65,26 @@ pub use self::{
     suite::assert_conforms,
 };
 
-/// A store and its nodes.
+/// The system under test: one instance of a backend, and a way to connect nodes to it.
 ///
-/// Only [`open`](Self::open) is required. Most others set up special situations. If you omit one,
-/// the rules that depend on it are reported as not applicable.
+/// Only [`open`](Self::open) is required. Most of the other methods set up a particular scenario,
+/// such as an outage. If you omit one, the rules that depend on it are reported as not applicable.
 ///
-/// Each rule gets its own subject, with an empty store.
+/// Each rule is checked against a fresh subject, whose server must start out empty.
 #[async_trait]
 pub trait Subject: Send + Sync {
-    /// Opens another node of this store, with its own connection, as another process would.
+    /// Opens a new node with its own connection to the server, as a separate process would.
     async fn open(&self) -> Arc<dyn LockNode>;
 
-    /// The clock that the store uses, and a runtime for tasks. Default: tokio.
+    /// Returns the runtime used to spawn tasks, whose clock must be the one that the server uses.
+    /// Defaults to Tokio.
     fn runtime(&self) -> Arc<dyn Runtime> {
         Arc::new(TokioRuntime::new())
     }
 
-    /// By how much two readings of the store's clock at the same moment can differ, if that clock is
-    /// coarser than a millisecond. Default: zero.
+    /// Returns the maximum difference between two simultaneous readings of the server's clock.
+    ///
+    /// The default is zero. Override it if that clock is coarser than a millisecond.
     fn clock_tolerance(&self) -> Duration {
         Duration::ZERO
     }
@@ -86,38 +93,39 @@ pub trait Subject: Send + Sync {
     ///
     /// # Errors
     ///
-    /// [`Lacking`] if the node also notifies subscribers when it finds their lock free.
+    /// Returns [`Lacking`] if the node also notifies subscribers when it discovers that their lock
+    /// is free.
     fn notifies_only_on_request(&self) -> Result<(), Lacking> {
         Ok(())
     }
 
-    /// Opens a node of another store.
+    /// Opens a node that is connected to a different, independent server.
     async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {
-        Err(Lacking::because("the subject has only one store"))
+        Err(Lacking::because("the subject has only one server"))
     }
 
-    /// Returns how many subscriptions to a resource the store has.
+    /// Returns the number of subscriptions that the server has for a resource.
     async fn count_subscribers(&self, _resource: &Resource) -> Result<usize, Lacking> {
         Err(Lacking::because("the subject cannot count subscribers"))
     }
 
-    /// The passwords that were used to open the node.
+    /// Returns the passwords that were used to open the node.
     fn secrets(&self) -> Result<Vec<String>, Lacking> {
         Err(Lacking::because("the node has no password"))
     }
 
     /// Stores unrelated data, not a lock, under this resource's key.
     async fn put_foreign(&self, _resource: &Resource) -> Result<(), Lacking> {
-        Err(Lacking::because("the subject cannot store other keys"))
+        Err(Lacking::because("the subject cannot store unrelated data"))
     }
 
     /// Returns the value and the expiry of a key that was stored with
     /// [`put_foreign`](Self::put_foreign).
     async fn read_foreign(&self, _resource: &Resource) -> Result<Vec<u8>, Lacking> {
-        Err(Lacking::because("the subject cannot read other keys"))
+        Err(Lacking::because("the subject cannot read unrelated data"))
     }
 
-    /// Stores the lock of this token without an expiry.
+    /// Stores a lock that is held by the given token and never expires.
     async fn put_without_expiry(
         &self,
         _resource: &Resource,
@@ -128,29 +136,29 @@ pub trait Subject: Send + Sync {
         ))
     }
 
-    /// Clears any state that nodes have cached in the store, such as scripts.
+    /// Clears any state that nodes have cached on the server, such as scripts.
     async fn forget_prepared(&self) -> Result<(), Lacking> {
-        Err(Lacking::because("nothing is prepared in the store"))
+        Err(Lacking::because("the node caches nothing on the server"))
     }
 
-    /// Closes all connections of nodes. The store keeps running.
+    /// Closes every node's connections while leaving the server running.
     async fn cut_connections(&self) -> Result<(), Lacking> {
         Err(Lacking::because("the node has no connection"))
     }
 
-    /// Restarts the store without its data, and opens a node with this
-    /// [quarantine](redlock_core::RestartPolicy::Quarantine).
+    /// Restarts the server without its data, then opens a node that has a restart
+    /// [quarantine](redlock_core::RestartPolicy::Quarantine) with the given maximum TTL.
     async fn open_in_quarantine(&self, _max_ttl: Ttl) -> Result<Arc<dyn LockNode>, Lacking> {
         Err(Lacking::because("the node has no quarantine"))
     }
 
-    /// Stops the store, or makes it unreachable.
+    /// Stops the server or makes it unreachable.
     async fn make_unreachable(&self) -> Result<(), Lacking> {
-        Err(Lacking::because("the subject cannot stop its store"))
+        Err(Lacking::because("the subject cannot stop its server"))
     }
 }
 
-/// Why a subject cannot prepare a situation.
+/// The reason why a [`Subject`] can't set up a scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lacking(Cow<'static, str>);
 

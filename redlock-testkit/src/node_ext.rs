@@ -1,4 +1,4 @@
-//! One method for each kind of request to a node: [`NodeExt`].
+//! Convenience methods for sending requests directly to a node: [`NodeExt`].
 
 use std::time::Duration;
 
@@ -8,9 +8,11 @@ use redlock_core::{
     SubscribeRequest, Token, Ttl, Vote,
 };
 
-/// Sends single requests to a node, for tests of nodes. Every node has these methods.
+/// An extension trait for sending individual requests directly to a node.
+///
+/// It is implemented for every [`LockNode`], and is useful for testing node implementations.
 pub trait NodeExt: LockNode {
-    /// Sends [`Operation::Acquire`] without a fence.
+    /// Sends [`Operation::Acquire`] without fencing.
     fn acquire(
         &self,
         resources: impl Into<ResourceSet>,
@@ -21,7 +23,7 @@ pub trait NodeExt: LockNode {
         vote(self, resources, token, operation)
     }
 
-    /// Sends [`Operation::Acquire`] with a fence.
+    /// Sends [`Operation::Acquire`] with fencing.
     fn acquire_fenced(
         &self,
         resources: impl Into<ResourceSet>,
@@ -66,7 +68,7 @@ pub trait NodeExt: LockNode {
         vote(self, resources, token, Operation::Extend { ttl })
     }
 
-    /// Sends [`Operation::Release`] without a notification.
+    /// Sends [`Operation::Release`] without notifying subscribers.
     fn release(
         &self,
         resources: impl Into<ResourceSet>,
@@ -75,7 +77,7 @@ pub trait NodeExt: LockNode {
         vote(self, resources, token, Operation::Release { notify: false })
     }
 
-    /// Sends [`Operation::Release`] with a notification for subscribers.
+    /// Sends [`Operation::Release`] and asks the node to notify subscribers.
     fn release_and_notify(
         &self,
         resources: impl Into<ResourceSet>,
@@ -84,7 +86,7 @@ pub trait NodeExt: LockNode {
         vote(self, resources, token, Operation::Release { notify: true })
     }
 
-    /// Causes a notification for a free resource, by acquiring and releasing it.
+    /// Triggers a notification for a free resource by acquiring and releasing it.
     fn notify(&self, resource: &Resource) -> impl Future<Output = Result<(), NodeError>> + Send {
         async move {
             let token = Token::from_random([0; Token::RANDOM_BYTES]);

@@ -1,4 +1,4 @@
-//! Streams of notifications from a node in memory.
+//! Notification streams for in-memory nodes.
 
 use std::{
     collections::VecDeque,
@@ -11,16 +11,16 @@ use std::{
 use futures::Stream;
 use redlock_core::Notification;
 
-/// Receives the notifications of one subscription. Never called while a node is locked, so it may
-/// use the node.
+/// Receives the notifications for one subscription. It is never called with the node's mutex held,
+/// so it may call back into the node.
 pub(crate) trait NotificationSink: Send + Sync {
     fn notify(&self, notification: Notification);
 
-    /// The subscription has ended.
+    /// Signals that the subscription was closed.
     fn end(&self);
 }
 
-/// A subscription as the node stores it. The subscriber may have been dropped.
+/// The node's weak reference to a subscriber, which may have been dropped.
 ///
 /// Handles are equal if they belong to the same subscription.
 #[derive(Clone)]
@@ -31,7 +31,7 @@ impl SinkHandle {
         Self(Arc::downgrade(sink))
     }
 
-    /// `None` if the subscriber was dropped.
+    /// Returns `None` if the subscriber was dropped.
     pub(crate) fn sink(&self) -> Option<Arc<dyn NotificationSink>> {
         self.0.upgrade()
     }
@@ -60,8 +60,8 @@ pub(crate) struct NotificationStream {
 type OnUnsubscribe = Box<dyn FnOnce(&SinkHandle) + Send>;
 
 impl NotificationStream {
-    /// A stream of what `sink` puts into the buffer. `unsubscribe` is called when the stream is
-    /// dropped.
+    /// Creates a stream that yields whatever `sink` writes to `buffer`. `unsubscribe` is called
+    /// when the stream is dropped.
     pub(crate) fn new(
         buffer: Arc<NotificationBuffer>,
         sink: Arc<dyn NotificationSink>,
@@ -95,7 +95,7 @@ impl Drop for NotificationStream {
     }
 }
 
-/// The newest notifications that the reader of a stream has not read yet.
+/// A bounded buffer that keeps a stream's most recent unread notifications.
 #[derive(Debug, Default)]
 pub(crate) struct NotificationBuffer(Mutex<BufferState>);
 

@@ -8,9 +8,9 @@ use std::{
 use rand::{Rng, RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use redlock_core::{Random, RandomError};
 
-/// A random number generator with a seed. The same seed gives the same numbers on every machine.
+/// A seeded random number generator that produces the same sequence on every machine.
 ///
-/// For tests only: tokens can be computed from the seed.
+/// Use it only in tests, because anyone who knows the seed can predict the lock tokens.
 ///
 /// ```
 /// use redlocks::runtime::Random;
@@ -27,19 +27,19 @@ use redlock_core::{Random, RandomError};
 pub struct SimRandom(Mutex<Xoshiro256PlusPlus>);
 
 impl SimRandom {
-    /// A generator with this seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)))
     }
 
-    /// A random number.
+    /// Returns a random `u64`.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.lock().next_u64()
     }
 
-    /// A random number below `bound`, or 0 if `bound` is 0.
+    /// Returns a random number in `0..bound`, or 0 if `bound` is 0.
     #[must_use]
     pub fn below(&self, bound: u64) -> u64 {
         if bound == 0 {
@@ -49,13 +49,14 @@ impl SimRandom {
         }
     }
 
-    /// Returns true with this probability, from 0 to 1. With 0, no random number is used.
+    /// Returns `true` with the given probability, between 0 and 1. A probability of 0 doesn't
+    /// advance the generator.
     #[must_use]
     pub fn chance(&self, probability: f64) -> bool {
         probability > 0.0 && self.lock().random::<f64>() < probability
     }
 
-    /// A random duration from `shortest` to `longest`, both included.
+    /// Returns a random duration in `shortest..=longest`.
     #[must_use]
     pub fn between(&self, shortest: Duration, longest: Duration) -> Duration {
         let spread = longest.saturating_sub(shortest).as_nanos();

@@ -34,23 +34,24 @@ use self::{
 };
 use crate::random::SimRandom;
 
-/// An async runtime in virtual time. A run depends only on its seed.
+/// A deterministic async runtime that runs in virtual time.
 ///
-/// When no task is ready, the clock jumps to the next timer, so an hour of waiting takes no time.
-/// If several tasks are ready, or several timers fire at the same moment, a random one comes first.
-/// The same seed always gives the same order.
+/// When no task is ready, the clock jumps to the next timer, so sleeping for an hour completes
+/// instantly. When multiple tasks are ready or multiple timers fire at the same moment, the runtime
+/// picks one at random. A run depends only on its seed, so the same seed always produces the same
+/// schedule.
 ///
-/// A redlock also needs its [random numbers](redlock_core::RedlockBuilder::random) from a seed:
-/// give it a [`SimRandom`]. By default it uses those of the operating system.
+/// A `Redlock` gets its [random numbers](redlock_core::RedlockBuilder::random) from the operating
+/// system by default. Give it a [`SimRandom`] to make the whole run reproducible.
 ///
 /// * [`block_on`](Self::block_on), [`run_until_idle`](Self::run_until_idle) and
-///   [`advance`](Self::advance) run the tasks, on the calling thread. Between these calls, nothing
-///   happens.
-/// * [`client`](Self::client) simulates another process, with its own clock.
-/// * [`after_each_step`](Self::after_each_step) checks invariants.
-/// * [`log_hash`](Self::log_hash) identifies a run.
+///   [`advance`](Self::advance) drive the tasks on the calling thread. Nothing runs between these
+///   calls.
+/// * [`client`](Self::client) simulates another process with its own clock.
+/// * [`after_each_step`](Self::after_each_step) registers a hook for checking invariants.
+/// * [`log_hash`](Self::log_hash) returns a fingerprint of the run.
 ///
-/// Clones refer to the same runtime. Tasks that never end keep it in memory until
+/// Clones share the same runtime. Tasks that never complete keep it alive until you call
 /// [`shut_down`](Self::shut_down).
 ///
 /// ```
@@ -67,40 +68,42 @@ use crate::random::SimRandom;
 pub struct SimRuntime(Arc<Executor>);
 
 impl SimRuntime {
-    /// A runtime with this seed.
+    /// Creates a runtime from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Executor::new(seed)))
     }
 
-    /// From now on, each step takes a random time up to `longest`. The default is zero: the clock
-    /// only jumps from timer to timer.
+    /// Makes each subsequent step take a random amount of time, up to `longest`.
+    ///
+    /// The default is zero, which means that the clock only jumps from timer to timer.
     pub fn step_time(&self, longest: Duration) {
         self.0.state().step_time = longest;
     }
 
-    /// From now on, reading a [client's](Self::client) clock is followed by a pause with this
-    /// probability, as if the process had been descheduled at this moment. By default, there are no
-    /// pauses.
+    /// Injects random stalls, as if the operating system had descheduled a process.
+    ///
+    /// Each time a [client](Self::client) reads its clock, it then stalls for up to `longest` with
+    /// the given probability. Stalls are disabled by default.
     pub fn stalls(&self, probability: f64, longest: Duration) {
         self.0.state().stalls = (probability, longest);
     }
 
-    /// Calls `hook` after each step, that is after each poll of a task and each event. A panic of
-    /// the hook ends the run.
+    /// Registers a hook that runs after every step, meaning every task poll and every event. If the
+    /// hook panics, the run is aborted.
     ///
-    /// Reading clocks in the hook causes no [stalls](Self::stalls).
+    /// Reading a clock inside the hook never triggers a [stall](Self::stalls).
     pub fn after_each_step(&self, hook: impl FnMut() + Send + 'static) {
         self.0.add_hook(Box::new(hook));
     }
 
-    /// Runs until `future` completes, and returns its output.
+    /// Runs the simulation until `future` completes, and returns its output.
     ///
-    /// Other tasks may still be running then. They continue in the next call.
+    /// Any tasks that are still pending resume the next time the runtime is driven.
     ///
     /// # Panics
     ///
-    /// If all tasks wait and there is no timer left, or if a task panics.
+    /// Panics if a task panics, or if every task is blocked and no timers are pending.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
         let (task, waker) = self.0.register_main();
@@ -115,51 +118,52 @@ impl SimRuntime {
                     }
                 }
                 Step::Done => {}
-                Step::Idle => panic!("all tasks wait, and there is no timer left"),
+                Step::Idle => panic!("deadlock: all tasks are blocked and no timers are pending"),
             }
         }
     }
 
-    /// Runs until no task is ready and no timer is left.
+    /// Runs the simulation until no tasks are ready and no timers are pending.
     ///
     /// # Panics
     ///
-    /// If a task panics.
+    /// Panics if a task panics.
     pub fn run_until_idle(&self) {
         while self.0.step(None) != Step::Idle {}
     }
 
-    /// Runs for exactly this long.
+    /// Runs the simulation for exactly the given amount of virtual time.
     ///
     /// # Panics
     ///
-    /// If a task panics.
+    /// Panics if a task panics.
     pub fn advance(&self, by: Duration) {
         let end = self.now().after(by);
         while self.now() <= end && self.0.step_until(None, end) != Step::Idle {}
         self.0.state().move_to(end);
     }
 
-    /// Calls `look` without letting time pass: reading a clock causes no [stalls](Self::stalls).
-    pub fn without_stalls<T>(&self, look: impl FnOnce() -> T) -> T {
-        self.0.without_stalls(look)
+    /// Calls `f` with [stalls](Self::stalls) disabled, so that it can read clocks without advancing
+    /// time.
+    pub fn without_stalls<T>(&self, f: impl FnOnce() -> T) -> T {
+        self.0.without_stalls(f)
     }
 
-    /// Calls `call` at this moment, or as soon as possible if it has passed.
+    /// Schedules `call` to run at `moment`, or as soon as possible if that is in the past.
     pub fn at(&self, moment: Moment, call: impl FnOnce() + Send + 'static) {
         self.0.call_at(moment, Box::new(call));
     }
 
-    /// Runs a task in the background.
+    /// Spawns a background task.
     ///
     /// # Errors
     ///
-    /// [`NoRuntime`] after [`shut_down`](Self::shut_down).
+    /// Returns [`NoRuntime`] if the runtime has been [shut down](Self::shut_down).
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Result<(), NoRuntime> {
         self.0.spawn(MAIN_CLIENT, Box::pin(task))
     }
 
-    /// Completes when this much time has passed.
+    /// Waits until the given amount of virtual time has elapsed.
     ///
     /// # Cancel safety
     ///
@@ -168,72 +172,74 @@ impl SimRuntime {
         SimSleep::new(&self.0, MAIN_CLIENT, self.now().after(by))
     }
 
-    /// Adds a client: a simulated process, with its own clock and its own tasks.
+    /// Creates a simulated process with its own clock and tasks.
     #[must_use]
     pub fn client(&self) -> SimClient {
         SimClient::new(&self.0)
     }
 
-    /// This runtime as a trait object, for builders.
+    /// Returns this runtime as a trait object that can be passed to builders.
     #[must_use]
     pub fn shared(&self) -> Arc<dyn Runtime> {
         Arc::new(self.clone())
     }
 
-    /// The true time. The clocks of clients and servers can differ.
+    /// Returns the simulation's true time, from which client and server clocks may deviate.
     #[must_use]
     pub fn now(&self) -> Moment {
         self.0.state().now()
     }
 
-    /// The random numbers of this run. Using them changes the run.
+    /// Returns the simulation's random number generator. Drawing from it changes the rest of the
+    /// run.
     ///
-    /// A redlock needs its own generator, for example `SimRandom::new(sim.random().number())`.
+    /// Each `Redlock` needs its own generator, such as `SimRandom::new(sim.random().number())`.
     #[must_use]
     pub fn random(&self) -> &SimRandom {
         self.0.random()
     }
 
-    /// Writes a message to the log. It changes the [hash](Self::log_hash).
+    /// Writes a message to the log and includes it in the [hash](Self::log_hash).
     pub fn note(&self, what: fmt::Arguments<'_>) {
         self.0.note(what);
     }
 
-    /// Writes a message to the log that does not change the hash.
+    /// Writes a message to the log without affecting the hash.
     pub(crate) fn remark(&self, what: fmt::Arguments<'_>) {
         self.0.remark(what);
     }
 
-    /// From now on, keeps the messages of the log in memory. This is slow.
+    /// Starts recording log messages in memory, which slows the simulation down.
     pub fn keep_log(&self) {
         self.0.state().log.keep();
     }
 
-    /// The messages of the log since [`keep_log`](Self::keep_log).
+    /// Returns the messages logged since [`keep_log`](Self::keep_log) was called.
     #[must_use]
     pub fn log_lines(&self) -> Vec<String> {
         self.0.state().log.lines().to_vec()
     }
 
-    /// A hash of all steps and messages so far. Two runs with the same hash were the same.
+    /// Returns a hash of all steps and messages so far. Compare hashes to check that two runs were
+    /// identical.
     #[must_use]
     pub fn log_hash(&self) -> u64 {
         self.0.state().log.hash()
     }
 
-    /// The total time of all [stalls](Self::stalls).
+    /// Returns the total time spent in [stalls](Self::stalls).
     #[must_use]
     pub fn stalled(&self) -> Duration {
         self.0.state().stalled
     }
 
-    /// The number of steps so far.
+    /// Returns the number of steps executed so far.
     #[must_use]
     pub fn steps(&self) -> u64 {
         self.0.state().steps()
     }
 
-    /// Drops all tasks, timers and hooks. Afterwards, nothing can be spawned.
+    /// Drops all tasks, timers and hooks. Any later attempt to spawn a task fails.
     pub fn shut_down(&self) {
         self.0.shut_down();
     }

@@ -33,7 +33,7 @@ pub(super) async fn a_list_contains_all_locks(context: &Context<'_>) -> RuleResu
             .collect();
         ensure!(
             tokens == locks,
-            "of {} locks, these were listed: {tokens:?}.",
+            "expected {} locks, but `list` returned {tokens:?}.",
             locks.len()
         );
         for remaining in found.values().filter_map(|lock| lock.remaining) {
@@ -85,7 +85,7 @@ pub(super) async fn a_list_contains_the_locks_with_the_prefix(context: &Context<
         expected.sort_unstable();
         ensure!(
             found.keys().eq(&expected),
-            "for {prefix:?}, {:?} was listed.",
+            "`list` returned {:?} for the prefix {prefix:?}.",
             found.keys()
         );
     }
@@ -101,21 +101,18 @@ pub(super) async fn a_list_contains_no_counters(context: &Context<'_>) -> RuleRe
             .acquire_fenced(&name, &mine, *MINUTE, Fence::default())
             .await?;
         let is_granted = matches!(vote, Vote::Granted { .. });
-        ensure!(
-            is_granted,
-            "the answer to an acquire with a fence was {vote:?}."
-        );
+        ensure!(is_granted, "the response to a fenced acquire was {vote:?}.");
         let found = list(context, "").await?;
         ensure!(
             found.keys().eq([&name]),
-            "with one lock, {:?} was listed.",
+            "`list` returned {:?} with one lock held.",
             found.keys()
         );
         context.node.release(&name, &mine).await?;
         let found = list(context, "").await?;
         ensure!(
             found.is_empty(),
-            "without a lock, {:?} was listed.",
+            "`list` returned {:?} with no locks held.",
             found.keys()
         );
     }
@@ -130,7 +127,7 @@ pub(super) async fn a_list_contains_no_other_data(context: &Context<'_>) -> Rule
     let found = list(context, "r").await?;
     ensure!(
         found.keys().eq([&name]),
-        "with one lock, {:?} was listed.",
+        "`list` returned {:?} with one lock held.",
         found.keys()
     );
     Ok(())
@@ -159,7 +156,7 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
 ) -> RuleResult {
     let mine = token("mine");
     for number in 0..MANY {
-        // Interleave the two kinds of locks, because a store may list its keys in any order.
+        // Interleave the two kinds of locks, because a backend may list its keys in any order.
         let kind = if number % 4 == 0 { "stays" } else { "is reset" };
         context
             .acquire_for(&resource(format!("{number} {kind}")), &mine, *HOUR)
@@ -193,7 +190,7 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
     let all = MANY / 4;
     ensure!(
         listed == all,
-        "{listed} of {all} locks were listed that existed all the time."
+        "`list` returned {listed} of the {all} locks that existed throughout."
     );
     Ok(())
 }
@@ -206,7 +203,7 @@ pub(super) async fn a_reset_deletes_the_lock_and_returns_the_token(
     let holder = node.reset(&name).await?;
     ensure!(
         holder.is_none(),
-        "the reset of a free resource returned {holder:?}."
+        "resetting a free resource returned {holder:?}."
     );
     for mine in [&b"mine"[..], b"theirs", b"\xff\0"].map(token) {
         context.acquire(&name, &mine).await?;
@@ -235,7 +232,7 @@ pub(super) async fn after_a_reset_the_old_token_is_refused(context: &Context<'_>
     for vote in [extended, released] {
         ensure!(
             vote == Vote::not_held(),
-            "the answer to the former holder was {vote:?}."
+            "the response to the former holder was {vote:?}."
         );
     }
     context.acquire(&name, &token("theirs")).await?;
@@ -257,9 +254,9 @@ pub(super) async fn a_reset_of_other_data_is_an_error(context: &Context<'_>) -> 
     context.subject.put_foreign(&name).await?;
     let before = context.subject.read_foreign(&name).await?;
     let reset = context.node.reset(&name).await;
-    ensure!(reset.is_err(), "the answer to a reset was {reset:?}.");
+    ensure!(reset.is_err(), "the response to a reset was {reset:?}.");
     let found = context.subject.read_foreign(&name).await?;
-    ensure!(found == before, "the key has changed.");
+    ensure!(found == before, "the key was modified.");
     Ok(())
 }
 
@@ -270,7 +267,7 @@ pub(super) async fn listing_an_unreachable_store_is_an_error(context: &Context<'
     failed(node, "reset", node.reset(&resource("r")).await)
 }
 
-/// The locks on all pages.
+/// Collects the locks from every page.
 pub(super) async fn list(
     context: &Context<'_>,
     prefix: &str,

@@ -31,7 +31,7 @@ pub(super) async fn one_of_many_concurrent_acquires_is_granted(
             .iter()
             .filter(|vote| **vote == Vote::granted())
             .count();
-        ensure!(granted == 1, "{granted} of 64 were granted.");
+        ensure!(granted == 1, "{granted} of 64 acquires were granted.");
     }
     Ok(())
 }
@@ -104,14 +104,14 @@ pub(super) async fn an_extension_during_a_release_changes_nothing(
             let extended = remaining > MINUTE.get() * 2;
             ensure!(
                 !extended,
-                "the next holder's lock for a minute lasts {remaining:?}."
+                "the next holder's one-minute lock had {remaining:?} left."
             );
         }
     }
     Ok(())
 }
 
-/// Repeats an acquire until it is granted.
+/// Retries an acquire until it is granted.
 fn acquire_when_free(
     context: &Context<'_>,
     name: &Resource,
@@ -152,7 +152,7 @@ const DELAYS: [[u32; 2]; 8] = [
     [0, 8],
 ];
 
-/// Drops each call before its first poll, after it, and so on until the call returns.
+/// Cancels each kind of call after zero polls, one poll and so on, until the call completes.
 pub(super) async fn a_call_may_be_dropped_at_any_poll(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
@@ -181,7 +181,7 @@ pub(super) async fn a_call_may_be_dropped_at_any_poll(context: &Context<'_>) -> 
         for polls in 0..=MOST_POLLS {
             ensure!(
                 polls < MOST_POLLS,
-                "{kind:?} has not returned after {MOST_POLLS} polls."
+                "{kind:?} was still pending after {MOST_POLLS} polls."
             );
             let name = resource(format!("{kind:?} {polls}"));
             if kind != RequestKind::Acquire {
@@ -235,7 +235,7 @@ pub(super) async fn a_dropped_acquire_does_not_overtake_its_release(
         for polls in 0..=MOST_POLLS {
             ensure!(
                 polls < MOST_POLLS,
-                "an acquire has not returned after {MOST_POLLS} polls."
+                "an acquire was still pending after {MOST_POLLS} polls."
             );
             let node = match is_new {
                 true => context.subject.open().await,
@@ -251,7 +251,7 @@ pub(super) async fn a_dropped_acquire_does_not_overtake_its_release(
             }
         }
     }
-    // A dropped acquire may still be on its way. After this pause, it has been executed.
+    // A cancelled acquire may still be in flight, so give it time to execute.
     context.sleep(Duration::from_millis(100)).await;
     for name in &names {
         let free = context.expect_free(name).await;

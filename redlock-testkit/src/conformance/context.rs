@@ -30,7 +30,7 @@ pub(super) enum RuleFailure {
     NotApplicable(String),
 }
 
-/// Returns a violation with this sentence, unless the condition is true.
+/// Returns early with a violation and the given message if the condition is false.
 macro_rules! ensure {
     ($condition:expr, $($how:tt)*) => {
         if !$condition {
@@ -74,7 +74,7 @@ impl<'a> Context<'a> {
         )
     }
 
-    /// Checks that the token has the resource. Returns the remaining time, if the node knows it.
+    /// Checks that `token` holds the resource, and returns the remaining TTL if the node knows it.
     pub(super) async fn expect_held(
         &self,
         resource: &Resource,
@@ -86,7 +86,7 @@ impl<'a> Context<'a> {
                 remaining,
                 ..
             } if found == *token => return Ok(remaining),
-            KeyState::Held { .. } => "another token has the resource.",
+            KeyState::Held { .. } => "another token holds the resource.",
             KeyState::Free => "the resource is free.",
             _ => "the resource is neither free nor held.",
         };
@@ -116,8 +116,8 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Sleeps between the iterations of a polling loop that began at `start`. The pause is one
-    /// millisecond during the first second, and longer afterwards.
+    /// Sleeps between the iterations of a polling loop that began at `start`. The delay is one
+    /// millisecond for the first second and increases after that.
     pub(super) async fn pause(&self, start: Moment) {
         let waited = self.now().since(start);
         let is_short = waited < Duration::from_secs(1);
@@ -129,7 +129,7 @@ impl<'a> Context<'a> {
         .await;
     }
 
-    /// Makes calls at the same time, each in its own task.
+    /// Runs the calls concurrently, each in its own task.
     pub(super) async fn join_all<T: Send + 'static>(
         &self,
         calls: impl IntoIterator<Item = BoxFuture<'static, T>>,
@@ -143,7 +143,7 @@ impl<'a> Context<'a> {
             results.push(result);
         }
         let all = futures::future::try_join_all(results).await;
-        all.map_err(|_| RuleFailure::Violated("a task ended without a result.".into()))
+        all.map_err(|_| RuleFailure::Violated("a task exited without a result.".into()))
     }
 }
 
@@ -159,22 +159,22 @@ impl From<Lacking> for RuleFailure {
     }
 }
 
-/// Checks that the vote on a request is granted.
+/// Checks that a request was granted.
 pub(super) fn granted(request: &str, vote: Vote) -> RuleResult {
     ensure!(
         vote == Vote::granted(),
-        "the answer to {request} was {vote:?}."
+        "the response to {request} was {vote:?}."
     );
     Ok(())
 }
 
-/// Checks that the vote is refused because another token has the resource. Returns the remaining
-/// time, if the node knows it.
+/// Checks that a request was refused because another token holds the resource, and returns the
+/// remaining TTL if the node knows it.
 pub(super) fn refused(vote: Vote) -> RuleResult<Option<Duration>> {
     match vote {
         Vote::Refused(Refusal::HeldByAnother { remaining, .. }) => Ok(remaining),
         other => {
-            let how = format!("the answer to a request for another token's lock was {other:?}.");
+            let how = format!("a request for another token's lock returned {other:?}.");
             Err(RuleFailure::Violated(how))
         }
     }
@@ -187,18 +187,20 @@ pub(super) fn failed<T>(
     result: Result<T, NodeError>,
 ) -> RuleResult {
     let Err(error) = result else {
-        return Err(RuleFailure::Violated(format!("{request} was answered.")));
+        return Err(RuleFailure::Violated(format!(
+            "{request} did not return an error."
+        )));
     };
     let label = node.label();
     let found = error.label();
     ensure!(
         found == label,
-        "the error of {request} names {found:?} instead of {label:?}."
+        "the error from {request} is labeled {found:?} instead of {label:?}."
     );
     Ok(())
 }
 
-/// Checks the remaining time of a key. Its TTL was set at most `elapsed` ago.
+/// Checks that `remaining` is plausible for a key whose TTL was set at most `elapsed` ago.
 pub(super) fn plausible(remaining: Duration, ttl: Ttl, elapsed: Duration) -> RuleResult {
     let ttl = ttl.get();
     let least = ttl.saturating_sub(elapsed + PRECISION);
@@ -210,9 +212,9 @@ pub(super) fn plausible(remaining: Duration, ttl: Ttl, elapsed: Duration) -> Rul
     Ok(())
 }
 
-/// The node does not know remaining times, so a rule about them cannot be checked.
+/// Marks a rule as not applicable because the node doesn't report remaining TTLs.
 pub(super) fn no_remaining_time() -> RuleFailure {
-    RuleFailure::NotApplicable("the node does not know the remaining time of a lock".into())
+    RuleFailure::NotApplicable("the node does not report remaining TTLs".into())
 }
 
 pub(super) async fn yield_now() {
@@ -264,11 +266,11 @@ pub(super) static MINUTE: LazyLock<Ttl> = LazyLock::new(|| millis(60_000));
 
 pub(super) static HOUR: LazyLock<Ttl> = LazyLock::new(|| millis(3_600_000));
 
-/// A working node answers sooner than this, even on a busy machine.
+/// An upper bound on a healthy node's response time, even on a heavily loaded machine.
 pub(super) const SLOWEST: Duration = Duration::from_secs(20);
 
-/// The tolerance for comparing remaining times. Stores may round to seconds, and their clocks may
-/// be adjusted.
+/// The tolerance for comparing remaining TTLs. Backends may round to whole seconds, and their
+/// clocks may be adjusted.
 pub(super) const PRECISION: Duration = Duration::from_millis(1_003);
 
 /// How many times to try a check that can also fail because the machine is busy.

@@ -35,15 +35,15 @@ pub(super) async fn unsupported_requests_are_rejected(context: &Context<'_>) -> 
             .map(|error| error.kind());
         ensure!(
             kind != Some(FailureKind::Unsupported),
-            "the node reports a queue, and does not support `queue_length`."
+            "the node advertises a queue but does not support `queue_length`."
         );
     }
     context.expect_held(&name, &mine).await?;
-    // Any node gets such releases, whether or not it can notify.
+    // Every node receives releases like this one, even if it doesn't support notifications.
     let vote = node.release_and_notify(&name, &mine).await?;
     ensure!(
         vote == Vote::granted(),
-        "the answer to a release with a notification was {vote:?}."
+        "the response to a release with a notification was {vote:?}."
     );
     Ok(())
 }
@@ -52,7 +52,7 @@ fn unsupported<T>(request: &str, result: Result<T, NodeError>) -> RuleResult {
     let kind = result.err().map(|error| error.kind());
     ensure!(
         kind == Some(FailureKind::Unsupported),
-        "the error of {request} was {kind:?}."
+        "the error kind for {request} was {kind:?}."
     );
     Ok(())
 }
@@ -63,7 +63,7 @@ pub(super) async fn a_key_of_other_data_is_never_changed(context: &Context<'_>) 
     let before = context.subject.read_foreign(&name).await?;
     errors(&context.node, &name, &token("mine")).await;
     let after = context.subject.read_foreign(&name).await?;
-    ensure!(before == after, "the key has changed.");
+    ensure!(before == after, "the key was modified.");
     Ok(())
 }
 
@@ -93,12 +93,12 @@ pub(super) async fn errors_contain_the_label(context: &Context<'_>) -> RuleResul
         let label = context.node.label();
         ensure!(
             error.label() == label,
-            "an error of {label} names {}.",
+            "an error from {label} is labeled {}.",
             error.label()
         );
         ensure!(
             error.to_string().starts_with(label),
-            "the message of {label} is: {error}."
+            "the error message does not start with {label}: {error}."
         );
     }
     Ok(())
@@ -142,7 +142,7 @@ pub(super) async fn a_closed_connection_is_replaced(context: &Context<'_>) -> Ru
     granted("a release", context.node.release(&name, &mine).await?)
 }
 
-/// Errors of the node, in all situations that the subject can cause.
+/// Collects the node's errors from every failure scenario that the subject can set up.
 pub(super) async fn some_errors(context: &Context<'_>) -> RuleResult<Vec<NodeError>> {
     let name = resource("r");
     let mine = token("mine");
@@ -174,7 +174,7 @@ fn all_fail(errors: [Option<NodeError>; 4]) -> RuleResult {
         .iter()
         .zip(errors)
     {
-        ensure!(error.is_some(), "{call} was answered.");
+        ensure!(error.is_some(), "{call} did not return an error.");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Fence counters.
+//! Fencing counters.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -19,10 +19,7 @@ pub(super) async fn each_new_holder_increases_the_counter(context: &Context<'_>)
     for (number, fence) in [none, none, ahead, none, none].into_iter().enumerate() {
         let mine = token(format!("mine {number}"));
         let counter = acquire(context, &name, &mine, fence).await?;
-        ensure!(
-            counter > last,
-            "the counter was {last}, and then {counter}."
-        );
+        ensure!(counter > last, "the counter went from {last} to {counter}.");
         last = counter;
         release(context, &name, &mine).await?;
     }
@@ -44,7 +41,7 @@ pub(super) async fn a_repeated_acquire_keeps_the_counter(context: &Context<'_>) 
     let next = acquire(context, &name, &mine, Fence::default()).await?;
     ensure!(
         next > first,
-        "the counter was {first}, and after a release {next}."
+        "the counter went from {first} to {next} after a release."
     );
     Ok(())
 }
@@ -70,19 +67,19 @@ pub(super) async fn the_counter_outlives_the_lock(context: &Context<'_>) -> Rule
     let second = acquire(context, &name, &mine, Fence::default()).await?;
     ensure!(
         second > first,
-        "the counter was {first}, and after the expiry {second}."
+        "the counter went from {first} to {second} after the lock expired."
     );
     release(context, &name, &mine).await?;
     context.sleep(Duration::from_millis(100)).await;
     let third = acquire(context, &name, &mine, Fence::default()).await?;
     ensure!(
         third > second,
-        "the counter was {second}, and after a release {third}."
+        "the counter went from {second} to {third} after a release."
     );
     Ok(())
 }
 
-/// The store's clock cannot be read directly, so the check assumes that it is roughly correct.
+/// The server's clock can't be read directly, so the check assumes that it is roughly correct.
 pub(super) async fn a_new_counter_starts_from_the_clock(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     let start = context.now();
@@ -170,7 +167,7 @@ pub(super) async fn raise_fence_returns_the_counter(context: &Context<'_>) -> Ru
     let next = acquire(context, &name, &mine, Fence::default()).await?;
     ensure!(
         next > high,
-        "the counter was raised to {high}, and then was {next}."
+        "the counter was raised to {high}, but the next holder got {next}."
     );
     Ok(())
 }
@@ -187,13 +184,13 @@ pub(super) async fn raise_fence_needs_the_holders_token(context: &Context<'_>) -
     let vote = context.node.raise_fence(&name, &theirs, high).await?;
     ensure!(
         vote == Vote::not_held(),
-        "for a free resource, the answer was {vote:?}."
+        "for a free resource, the response was {vote:?}."
     );
     context.expect_free(&name).await?;
     let next = acquire(context, &name, &mine, Fence::default()).await?;
     ensure!(
         first < next && next < high,
-        "the counter was {first}, and then {next}."
+        "the counter went from {first} to {next}."
     );
     Ok(())
 }
@@ -248,7 +245,7 @@ pub(super) async fn fenced_and_plain_locks_exclude_each_other(context: &Context<
     let next = acquire(context, &fenced, &mine, Fence::default()).await?;
     ensure!(
         next > first,
-        "the counter was {first}, and after a lock without a fence {next}."
+        "the counter went from {first} to {next} after an unfenced lock."
     );
     Ok(())
 }
@@ -322,15 +319,12 @@ pub(super) async fn a_fenced_acquire_of_other_data_is_an_error(
         .await;
     ensure!(
         acquired.is_err(),
-        "the answer to an acquire was {acquired:?}."
+        "the response to an acquire was {acquired:?}."
     );
     let raised = node.raise_fence(&name, &mine, Fence::MAX).await;
-    ensure!(
-        raised.is_err(),
-        "the answer to a raised fence was {raised:?}."
-    );
+    ensure!(raised.is_err(), "`raise_fence` returned {raised:?}.");
     let found = context.subject.read_foreign(&name).await?;
-    ensure!(found == before, "the key has changed.");
+    ensure!(found == before, "the key was modified.");
     Ok(())
 }
 
@@ -354,8 +348,8 @@ pub(super) async fn fencing_on_an_unreachable_store_is_an_error(
     )
 }
 
-/// A fence that the store's clock does not reach during a check. Below it, a store that has lost
-/// its counter could still take a larger one from its clock.
+/// Returns a fencing token that the server's clock won't reach during a check. With a lower value,
+/// a server could hide a lost counter by deriving a larger one from its clock.
 pub(super) async fn ahead_of_the_clock(context: &Context<'_>) -> RuleResult<Fence> {
     let clock = resource("clock");
     let now = acquire(context, &clock, &token("mine"), Fence::default()).await?;
@@ -385,7 +379,7 @@ async fn acquire_for(
             ..
         } => Ok(counter),
         other => {
-            let how = format!("the answer to an acquire with a fence was {other:?}.");
+            let how = format!("the response to a fenced acquire was {other:?}.");
             Err(RuleFailure::Violated(how))
         }
     }
@@ -395,7 +389,7 @@ async fn release(context: &Context<'_>, name: &Resource, token: &Token) -> RuleR
     granted("a release", context.node.release(name, token).await?)
 }
 
-/// Raises the fence, and checks the counter.
+/// Raises the fencing counter and checks its new value.
 async fn raise(
     context: &Context<'_>,
     name: &Resource,
@@ -407,7 +401,7 @@ async fn raise(
     let right = vote == Vote::granted().with_fence(expected);
     ensure!(
         right,
-        "raised to {fence}, the counter became {vote:?} instead of {expected}."
+        "raising the counter to {fence} returned {vote:?} instead of {expected}."
     );
     expect_counter(context, name, expected).await
 }
@@ -424,7 +418,7 @@ async fn expect_counter(context: &Context<'_>, name: &Resource, expected: Fence)
             Ok(())
         }
         other => {
-            let how = format!("the answer to another token was {other:?} instead of {expected}.");
+            let how = format!("a different token received {other:?} instead of {expected}.");
             Err(RuleFailure::Violated(how))
         }
     }

@@ -1,4 +1,4 @@
-//! Arbitrary tokens and resource names, node labels, and server ids.
+//! Arbitrary tokens and resource names, node labels, and server IDs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -118,7 +118,7 @@ pub(super) async fn no_credentials_are_shown(context: &Context<'_>) -> RuleResul
     for secret in secrets {
         ensure!(
             !shown.iter().any(|text| text.contains(&secret)),
-            "a secret is shown."
+            "a secret was exposed."
         );
     }
     Ok(())
@@ -132,13 +132,13 @@ pub(super) async fn the_label_is_stable(context: &Context<'_>) -> RuleResult {
     context.acquire(&name, &mine).await?;
     context.node.release(&name, &mine).await?;
     let later = context.node.label();
-    ensure!(label == later, "{label} has become {later}.");
+    ensure!(label == later, "the label changed from {label} to {later}.");
     if context.subject.make_unreachable().await.is_ok() {
         drop(context.node.inspect(&name).await);
         let later = context.node.label();
         ensure!(
             label == later,
-            "after an error, {label} has become {later}."
+            "after an error, the label changed from {label} to {later}."
         );
     }
     Ok(())
@@ -166,11 +166,14 @@ pub(super) async fn nodes_of_one_store_have_the_same_id(context: &Context<'_>) -
     let same = identify(&other).await?;
     ensure!(
         id == same,
-        "two nodes of one store have the server ids {id:?} and {same:?}."
+        "two nodes on the same server report the IDs {id:?} and {same:?}."
     );
     context.sleep(Duration::from_millis(5)).await;
     let later = identify(&context.node).await?;
-    ensure!(id == later, "the server id {id:?} has become {later:?}.");
+    ensure!(
+        id == later,
+        "the server ID changed from {id:?} to {later:?}."
+    );
     id.map(drop).ok_or_else(unknown_id)
 }
 
@@ -180,11 +183,11 @@ pub(super) async fn nodes_of_different_stores_have_different_ids(
     let other = context.subject.open_another_store().await?;
     let id = identify(&context.node).await?.ok_or_else(unknown_id)?;
     let other = identify(&other).await?.ok_or_else(unknown_id)?;
-    ensure!(id != other, "two stores have the server id {id:?}.");
+    ensure!(id != other, "two servers share the ID {id:?}.");
     Ok(())
 }
 
-/// The server id of a node, which the node may only know after its first request.
+/// Returns a node's server ID, which the node may only know after its first request.
 async fn identify(node: &Arc<dyn LockNode>) -> RuleResult<Option<ServerId>> {
     let name = resource("identify");
     let mine = token("mine");
@@ -194,5 +197,5 @@ async fn identify(node: &Arc<dyn LockNode>) -> RuleResult<Option<ServerId>> {
 }
 
 fn unknown_id() -> RuleFailure {
-    RuleFailure::NotApplicable("the node does not know the id of its store".into())
+    RuleFailure::NotApplicable("the node does not report a server ID".into())
 }

@@ -25,7 +25,7 @@ pub(super) async fn a_repeated_acquire_is_granted(context: &Context<'_>) -> Rule
     context.acquire(&name, &mine).await?;
     for _ in 0..2 {
         let vote = context.node.acquire(&name, &mine, *MINUTE).await?;
-        granted("a repeated acquire of the holder", vote)?;
+        granted("a repeated acquire by the holder", vote)?;
     }
     context.expect_held(&name, &mine).await?;
     Ok(())
@@ -61,7 +61,7 @@ pub(super) async fn a_repeated_acquire_keeps_the_expiry(context: &Context<'_>) -
         }
     }
     Err(RuleFailure::Violated(
-        "the node is too slow for two requests in 300 ms.".into(),
+        "the node could not complete two requests within 300 ms.".into(),
     ))
 }
 
@@ -99,7 +99,7 @@ pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> Ru
         let existed = context.wait_until_free(&name).await?.since(start);
         ensure!(
             existed >= ttl.get(),
-            "a lock for {:?} was gone after {existed:?}.",
+            "a lock with a TTL of {:?} was gone after {existed:?}.",
             ttl.get()
         );
     }
@@ -115,8 +115,8 @@ pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> Ru
 }
 
 pub(super) async fn a_ttl_is_never_rounded_down(context: &Context<'_>) -> RuleResult {
-    // A store that counts in seconds often has a minimum of one or two, which hides shorter cases.
-    // The second TTL finds a node that rounds to the nearest second.
+    // Backends with one-second resolution often have a minimum TTL of one or two seconds, which
+    // would mask the bug for shorter TTLs. The second TTL catches rounding to the nearest second.
     let checks = [2_999, 2_499]
         .map(|ttl| staggered().map(|delay| check_lifetimes(context, millis(ttl), delay)));
     try_join_all(checks.into_iter().flatten()).await?;
@@ -138,20 +138,20 @@ pub(super) async fn a_small_extension_is_not_skipped(context: &Context<'_>) -> R
         }
         RuleResult::Ok(())
     };
-    // At these ages, the remaining time still looks like the whole TTL if it is rounded up, or to
+    // At these ages, the remaining time still looks like the full TTL when it is rounded up or to
     // the nearest second.
     let checks = [800, 400].map(|age| staggered().map(|delay| check(delay, age)));
     try_join_all(checks.into_iter().flatten()).await?;
     Ok(())
 }
 
-/// Delays that spread checks over a second. A single check can miss a fault if the store's clock
-/// counts in seconds, or if the store deletes expired keys only at intervals.
+/// Returns delays that spread checks across one second. A single check can miss a bug if the
+/// server's clock has one-second resolution, or if expired keys are only deleted periodically.
 fn staggered() -> [Duration; 5] {
     [0, 200, 400, 600, 800].map(Duration::from_millis)
 }
 
-/// Sets this TTL with each kind of request, and watches the keys until it has passed.
+/// Sets `ttl` with each kind of request, and watches the keys until it has elapsed.
 async fn check_lifetimes(context: &Context<'_>, ttl: Ttl, delay: Duration) -> RuleResult {
     context.sleep(delay).await;
     let node = &context.node;
@@ -196,8 +196,8 @@ pub(super) async fn expect_lifetime(
     ttl: Ttl,
 ) -> RuleResult {
     let ttl = ttl.get();
-    // A key that is gone stays gone, so only the end matters. Leave the store idle until the other
-    // checks have set their keys.
+    // An expired key never comes back, so only the end of the TTL matters. Leave the server idle
+    // until the other checks have set their keys.
     let middle = start.after(ttl / 2);
     context.sleep(middle.since(context.now())).await;
     while context.now().since(start) < ttl {
@@ -205,10 +205,10 @@ pub(super) async fn expect_lifetime(
         let existed = context.now().since(start);
         ensure!(
             key != KeyState::Free || existed >= ttl,
-            "the lock {:?} for {ttl:?} was gone after {existed:?}.",
+            "the lock {:?} with a TTL of {ttl:?} was gone after {existed:?}.",
             name.as_str()
         );
-        // Look more often towards the end, to find a key that expires only a little early.
+        // Poll more often toward the end, to catch a key that expires only slightly early.
         let left = start.after(ttl).since(context.now());
         context
             .sleep((left / 3).max(Duration::from_millis(5)))
@@ -277,7 +277,7 @@ async fn extend_in_the_same_session(context: &Context<'_>) -> RuleResult {
         return Ok(());
     }
     Err(RuleFailure::Violated(
-        "the node is too slow for two requests in 500 ms.".into(),
+        "the node could not complete two requests within 500 ms.".into(),
     ))
 }
 
@@ -295,7 +295,7 @@ async fn extend_in_another_session(context: &Context<'_>) -> RuleResult {
             continue; // The machine was too slow.
         }
         granted("an extension by another node", vote)?;
-        // However the store rounds, the first TTL has passed when this key has expired.
+        // No matter how the backend rounds, the original TTL has elapsed once this key expires.
         let later = resource("later");
         context.acquire_for(&later, &mine, millis(600)).await?;
         context.wait_until_free(&later).await?;
@@ -306,7 +306,7 @@ async fn extend_in_another_session(context: &Context<'_>) -> RuleResult {
         return Ok(());
     }
     Err(RuleFailure::Violated(
-        "the node is too slow for two requests in 500 ms.".into(),
+        "the node could not complete two requests within 500 ms.".into(),
     ))
 }
 
@@ -328,7 +328,7 @@ pub(super) async fn an_extension_never_shortens_the_lock(context: &Context<'_>) 
             );
         }
     }
-    // In any order of TTLs, the expiry never moves to an earlier time.
+    // The expiry must never move backward, whatever order the TTLs arrive in.
     let mut latest = start;
     let mut random = 0x9e37_79b9_7f4a_7c15_u64;
     for _ in 0..50 {
@@ -356,7 +356,7 @@ pub(super) async fn an_extension_never_creates_a_lock(context: &Context<'_>) -> 
     let vote = context.node.extend(&name, &mine, *MINUTE).await?;
     ensure!(
         vote == Vote::not_held(),
-        "the answer to an extension was {vote:?}."
+        "the response to an extension was {vote:?}."
     );
     context.expect_free(&name).await
 }
@@ -384,7 +384,7 @@ pub(super) async fn an_expired_lock_cannot_be_extended(context: &Context<'_>) ->
     let vote = context.node.extend(&name, &mine, *MINUTE).await?;
     ensure!(
         vote == Vote::not_held(),
-        "the answer to an extension was {vote:?}."
+        "the response to an extension was {vote:?}."
     );
     context.expect_free(&name).await
 }
@@ -436,7 +436,7 @@ pub(super) async fn a_release_of_a_free_lock_is_refused(context: &Context<'_>) -
         let vote = context.node.release(&name, &mine).await?;
         ensure!(
             vote == Vote::not_held(),
-            "the answer to the release of {name:?} was {vote:?}."
+            "the response to the release of {name:?} was {vote:?}."
         );
     }
     Ok(())
@@ -450,7 +450,7 @@ pub(super) async fn a_second_release_is_refused(context: &Context<'_>) -> RuleRe
     let vote = context.node.release(&name, &mine).await?;
     ensure!(
         vote == Vote::not_held(),
-        "the answer to the second release was {vote:?}."
+        "the response to the second release was {vote:?}."
     );
     Ok(())
 }
@@ -483,7 +483,7 @@ pub(super) async fn an_inspection_returns_the_remaining_time(context: &Context<'
     plausible(second, *MINUTE, context.now().since(start))?;
     ensure!(
         second < first,
-        "{first:?} remained, and a second later {second:?}."
+        "the remaining TTL went from {first:?} to {second:?} in one second."
     );
     Ok(())
 }
@@ -512,7 +512,7 @@ pub(super) async fn an_inspection_changes_nothing(context: &Context<'_>) -> Rule
         context.expect_held(&name, &mine).await?;
     }
     context.acquire(&free, &mine).await?;
-    // A lock expires although it is inspected all the time.
+    // A lock must expire even while it is being inspected continuously.
     let inspected = resource("inspected");
     context.acquire_for(&inspected, &mine, millis(300)).await?;
     context.wait_until_free(&inspected).await?;
@@ -526,5 +526,5 @@ fn both(resources: [Resource; 2]) -> ResourceSet {
 /// Tokens that a faulty comparison could mistake for `theirs`.
 const SIMILAR_TO_THEIRS: [&str; 5] = ["mine", "their", "theirs!", "THEIRS", "theirs\0"];
 
-/// Some stores know remaining times only in whole seconds, and machines pause.
+/// Allows for backends that report TTLs in whole seconds, and for stalls on the test machine.
 const SLACK: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! Requests for several resources.
+//! Requests for multiple resources.
 
 use std::{
     sync::{
@@ -127,7 +127,7 @@ pub(super) async fn several_resources_are_extended_all_or_none(
         let vote = node.extend(&all, &mine, *HOUR).await?;
         ensure!(
             vote == Vote::not_held(),
-            "with {gap:?} free, the answer was {vote:?}."
+            "with {gap:?} free, the response was {vote:?}."
         );
         context.expect_free(gap).await?;
         context.acquire(gap, &theirs).await?;
@@ -160,7 +160,7 @@ pub(super) async fn a_release_of_several_frees_those_that_are_held(
     let vote = node.release(&all, &mine).await?;
     ensure!(
         vote == Vote::not_held(),
-        "the answer to the second release was {vote:?}."
+        "the response to the second release was {vote:?}."
     );
     for other in &all {
         node.acquire(&all, &mine, *MINUTE).await?;
@@ -220,9 +220,9 @@ pub(super) async fn locks_with_a_common_resource_exclude_each_other(
     let grants: u32 = results.iter().map(|(_, grants)| grants).sum();
     ensure!(
         most <= 1,
-        "{most} tokens had the same resource at the same time."
+        "{most} tokens held the same resource concurrently."
     );
-    ensure!(grants > 0, "no acquire of several resources was granted.");
+    ensure!(grants > 0, "no multi-resource acquire was granted.");
     Ok(())
 }
 
@@ -259,7 +259,7 @@ pub(super) async fn other_data_among_several_resources_is_an_error(
     let acquired = node.acquire(&all, &mine, *MINUTE).await;
     ensure!(
         acquired.is_err(),
-        "the answer to an acquire was {acquired:?}."
+        "the response to an acquire was {acquired:?}."
     );
     for name in [first, last] {
         context.expect_free(name).await?;
@@ -268,18 +268,18 @@ pub(super) async fn other_data_among_several_resources_is_an_error(
     let extended = node.extend(&all, &mine, *MINUTE).await;
     ensure!(
         extended.is_err(),
-        "the answer to an extension was {extended:?}."
+        "the response to an extension was {extended:?}."
     );
     let released = node.release(&all, &mine).await;
     ensure!(
         released.is_err(),
-        "the answer to a release was {released:?}."
+        "the response to a release was {released:?}."
     );
     for name in [first, last] {
         context.expect_free(name).await?;
     }
     let found = context.subject.read_foreign(foreign).await?;
-    ensure!(found == before, "the key has changed.");
+    ensure!(found == before, "the key was modified.");
     Ok(())
 }
 
@@ -301,7 +301,7 @@ pub(super) async fn a_dropped_acquire_of_several_does_not_overtake_its_release(
             return Ok(());
         }
     }
-    let how = format!("an acquire has not returned after {MOST_POLLS} polls.");
+    let how = format!("an acquire was still pending after {MOST_POLLS} polls.");
     Err(RuleFailure::Violated(how))
 }
 
@@ -327,7 +327,7 @@ pub(super) async fn several_resources_on_an_unreachable_store_are_an_error(
     )
 }
 
-/// One resource for each letter, all in the same slot of a cluster.
+/// Returns one resource per letter, all in the same Redis Cluster hash slot.
 pub(super) fn set(letters: &str) -> ResourceSet {
     let names = letters
         .chars()

@@ -21,7 +21,7 @@ pub(super) async fn a_release_with_notification_releases(context: &Context<'_>) 
     let vote = node.release_and_notify(&name, &mine).await?;
     ensure!(
         vote == Vote::not_held(),
-        "the answer to the second release was {vote:?}."
+        "the response to the second release was {vote:?}."
     );
     Ok(())
 }
@@ -107,7 +107,7 @@ pub(super) async fn notifications_are_separate_for_each_resource(
             let other = names[index];
             ensure!(
                 received.is_empty(),
-                "{other:?} received {received:?} of {name:?}."
+                "{other:?} received {received:?}, which was meant for {name:?}."
             );
         }
     }
@@ -155,7 +155,7 @@ pub(super) async fn a_release_of_several_resources_notifies_for_each(
             .expect_nothing(context, subscriber, "one notification")
             .await?;
     }
-    // If another token has a resource by now, its subscribers are not notified.
+    // Subscribers aren't notified about a resource that another token has since acquired.
     node.acquire(&all, &mine, *MINUTE).await?;
     node.release(all.first(), &mine).await?;
     context.acquire(all.first(), &token("theirs")).await?;
@@ -182,7 +182,7 @@ async fn acquire_and_release(context: &Context<'_>, mine: &Token) -> RuleResult 
     )
 }
 
-/// Checks that the notification of a release without a queue names no ticket.
+/// Checks that a release notification carries no ticket, as expected when the queue is empty.
 fn calls_all(notification: Notification) -> RuleResult {
     ensure!(
         notification.next.is_none(),

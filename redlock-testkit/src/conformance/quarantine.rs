@@ -38,15 +38,12 @@ pub(super) async fn nothing_is_granted_in_quarantine(context: &Context<'_>) -> R
     let passed = context.now().since(before);
     let plausible =
         remaining <= whole + PRECISION && remaining + passed + PRECISION >= max_ttl.get();
-    ensure!(
-        plausible,
-        "{remaining:?} remained of a quarantine of {whole:?}."
-    );
+    ensure!(plausible, "a {whole:?} quarantine had {remaining:?} left.");
     // A node in quarantine still executes releases.
     let vote = node.release(&name, &mine).await?;
     ensure!(
         vote == Vote::not_held(),
-        "the answer to a release was {vote:?}."
+        "the response to a release was {vote:?}."
     );
 
     let end = opened.after(whole + SLOWEST);
@@ -84,35 +81,38 @@ pub(super) async fn a_ttl_longer_than_the_quarantine_is_rejected(
         let acquired = node
             .acquire_fenced(&name, &mine, longer, Fence::default())
             .await;
-        rejected("an acquire with a fence", acquired)?;
+        rejected("a fenced acquire", acquired)?;
     }
     Ok(())
 }
 
 /// Checks that an acquire failed because of the quarantine. Returns the remaining time.
-fn quarantined(answer: Result<Vote, NodeError>) -> RuleResult<Duration> {
-    let error = match answer {
+fn quarantined(response: Result<Vote, NodeError>) -> RuleResult<Duration> {
+    let error = match response {
         Err(error) if error.kind() == FailureKind::Quarantined => error,
         other => {
-            let how = format!("the answer to an acquire was {other:?}.");
+            let how = format!("the response to an acquire was {other:?}.");
             return Err(RuleFailure::Violated(how));
         }
     };
     let delivery = error.delivery();
     // A node that knows how long the quarantine lasts need not send the request.
     let not_executed = [Delivery::Refused, Delivery::NotSent].contains(&delivery);
-    ensure!(not_executed, "the delivery of the error was {delivery:?}.");
+    ensure!(
+        not_executed,
+        "the error's delivery status was {delivery:?}."
+    );
     let unknown = || RuleFailure::Violated("the error does not contain the remaining time.".into());
     error.quarantine().ok_or_else(unknown)
 }
 
-fn rejected(request: &str, answer: Result<Vote, NodeError>) -> RuleResult {
-    let rejected = answer
+fn rejected(request: &str, response: Result<Vote, NodeError>) -> RuleResult {
+    let rejected = response
         .as_ref()
         .is_err_and(|error| error.kind() == FailureKind::Misconfigured);
     ensure!(
         rejected,
-        "the answer to {request} for longer than {MAX_TTL} ms was {answer:?}."
+        "the response to {request} with a TTL above {MAX_TTL} ms was {response:?}."
     );
     Ok(())
 }
@@ -120,5 +120,5 @@ fn rejected(request: &str, answer: Result<Vote, NodeError>) -> RuleResult {
 /// The longest TTL that the node accepts, in milliseconds.
 const MAX_TTL: u64 = 200;
 
-/// Stores report their uptime in whole seconds.
+/// Servers report their uptime in whole seconds.
 const PRECISION: Duration = Duration::from_millis(1_010);

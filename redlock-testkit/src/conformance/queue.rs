@@ -37,7 +37,7 @@ pub(super) async fn a_release_reserves_the_lock_for_the_smallest_ticket(
             let next = subscriber.next(context).await?.next;
             ensure!(
                 next == Some(ticket(number)),
-                "at the turn of {number}, {next:?} was called."
+                "on ticket {number}'s turn, the notification named {next:?}."
             );
         }
         expect_reserved(context, &name, number).await?;
@@ -65,7 +65,7 @@ pub(super) async fn all_waiters_are_notified_after_a_throttle_interval(
     let next = other.next(context).await?.next;
     ensure!(
         next == Some(ticket(2)),
-        "at the turn of 2, {next:?} was called."
+        "on ticket 2's turn, the notification named {next:?}."
     );
     Ok(())
 }
@@ -82,7 +82,7 @@ pub(super) async fn a_reservation_is_not_a_lock(context: &Context<'_>) -> RuleRe
             if holder == Some(ticket(1).fingerprint()));
         ensure!(
             is_named,
-            "the answer to an acquire of a reserved resource was {vote:?}."
+            "the response to an acquire of a reserved resource was {vote:?}."
         );
     }
     let extended = node.extend(&name, &token("holder"), *MINUTE).await?;
@@ -90,7 +90,7 @@ pub(super) async fn a_reservation_is_not_a_lock(context: &Context<'_>) -> RuleRe
     for vote in [extended, released] {
         ensure!(
             matches!(vote, Vote::Refused(_)),
-            "the former holder got the answer {vote:?}."
+            "the former holder received {vote:?}."
         );
     }
     expect_reserved(context, &name, 1).await
@@ -220,7 +220,7 @@ pub(super) async fn leaving_passes_the_reservation_on(context: &Context<'_>) -> 
         }
         ensure!(
             next == expected,
-            "after {leaving} had left, {next:?} was called."
+            "after ticket {leaving} left, the notification named {next:?}."
         );
     }
     context.expect_free(&name).await
@@ -236,7 +236,7 @@ pub(super) async fn a_release_with_a_ticket_puts_it_back(context: &Context<'_>) 
 
 pub(super) async fn a_full_queue_keeps_the_smallest_tickets(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
-    // On a slow store, filling the queue can take longer than the usual TTL.
+    // On a slow backend, filling the queue can take longer than the usual TTL.
     context.acquire_for(&name, &token("holder"), *HOUR).await?;
     let numbers: Vec<u64> = (1..=1030).rev().collect();
     for batch in numbers.chunks(10) {
@@ -304,13 +304,13 @@ pub(super) async fn a_reset_clears_the_queue(context: &Context<'_>) -> RuleResul
     let holder = node.reset(&name).await?;
     ensure!(
         holder.is_none(),
-        "the reset of a reservation returned {holder:?}."
+        "resetting a reservation returned {holder:?}."
     );
     context.expect_free(&name).await?;
     expect_length(context, &name, 0).await
 }
 
-/// A ticket whose reservation outlasts any check.
+/// Creates a ticket whose reservation outlasts any check.
 fn ticket(number: u64) -> Ticket {
     Ticket::after(number - 1, 0, MINUTE.get())
 }
@@ -328,7 +328,7 @@ async fn subscribe_if_supported(
     Ok(Some(subscriber))
 }
 
-/// Acquires for an hour with a ticket, whose text is also the token.
+/// Acquires for an hour with `ticket`, using the ticket's string form as the token.
 async fn acquire(
     context: &Context<'_>,
     resources: impl Into<ResourceSet>,
@@ -342,7 +342,7 @@ async fn acquire(
     Ok(context.node.call(&request.with_ticket(ticket)).await?)
 }
 
-/// Acquires `r` with the token `holder`, and stores the tickets with these numbers.
+/// Acquires `r` with the token `holder`, then enqueues tickets with the given numbers.
 async fn line_up(context: &Context<'_>, numbers: &[u64]) -> RuleResult<Resource> {
     let name = resource("r");
     context.acquire(&name, &token("holder")).await?;
@@ -369,7 +369,7 @@ async fn expect_reserved(context: &Context<'_>, name: &Resource, number: u64) ->
     let found = context.node.inspect(name).await?;
     ensure!(
         found == KeyState::Reserved(ticket(number)),
-        "at the turn of {number}, the key was {found:?}."
+        "on ticket {number}'s turn, the key was {found:?}."
     );
     Ok(())
 }
@@ -383,7 +383,7 @@ async fn expect_length(context: &Context<'_>, name: &Resource, expected: usize) 
     Ok(())
 }
 
-/// The number of tickets for each listed lock.
+/// Returns the queue length of each listed lock.
 async fn list_waiting(context: &Context<'_>) -> RuleResult<Vec<Option<usize>>> {
     let mut page = context.node.list("r", None).await?;
     let mut waiting = Vec::new();

@@ -2,17 +2,17 @@ use std::fmt;
 
 use super::{Finding, Rule, Subject, check};
 
-/// The results of all rules, for one subject or several.
+/// The results of checking every rule against one or more subjects.
 ///
-/// `Display` prints a Markdown table with a row for each rule and a column for each subject. Below
-/// it are the reasons of all results other than `holds`.
+/// The `Display` implementation prints a Markdown table with one row per rule and one column per
+/// subject, followed by an explanation of every result other than `holds`.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     columns: Vec<(String, Vec<Finding>)>,
 }
 
 impl Report {
-    /// Checks all rules, each with a new subject.
+    /// Checks every rule, calling `subject` to create a fresh subject for each one.
     pub async fn of<S: Subject>(name: impl Into<String>, subject: impl AsyncFn() -> S) -> Self {
         let mut findings = Vec::new();
         for rule in Rule::ALL {
@@ -24,21 +24,21 @@ impl Report {
         }
     }
 
-    /// Adds the columns of another report.
+    /// Appends another report's columns to this one, so that subjects can be compared side by side.
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {
         self.columns.extend(other.columns);
         self
     }
 
-    /// Whether no subject breaks a rule.
+    /// Returns `true` if no subject violates a rule.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         self.findings()
             .all(|(_, _, finding)| !matches!(finding, Finding::Broken(_)))
     }
 
-    /// All results, with the names of their subjects.
+    /// Returns an iterator over all findings, each with its subject's name and its rule.
     pub fn findings(&self) -> impl Iterator<Item = (&str, Rule, &Finding)> {
         self.columns.iter().flat_map(|(name, findings)| {
             Rule::ALL
@@ -85,7 +85,7 @@ impl fmt::Display for Report {
                         rule.name(),
                         rule.description()
                     )?;
-                    write!(f, " But {how}")?;
+                    write!(f, " Violation: {how}")?;
                 }
                 Finding::NotApplicable(why) => {
                     write!(f, "\n* {name}: {} is not applicable: {why}.", rule.name())?;

@@ -1,4 +1,4 @@
-//! How subscriptions begin and end.
+//! The subscription lifecycle.
 
 use std::{sync::Arc, time::Duration};
 
@@ -35,7 +35,7 @@ impl TestSubscriber {
     /// Waits for the next notification, which must arrive.
     pub(super) async fn next(&mut self, context: &Context<'_>) -> RuleResult<Notification> {
         let next = self.next_or_end(context).await?;
-        next.ok_or_else(|| RuleFailure::Violated("the stream has ended.".into()))
+        next.ok_or_else(|| RuleFailure::Violated("the stream ended early.".into()))
     }
 
     /// Waits until the stream ends. The rule is broken if nothing arrives in time.
@@ -44,7 +44,7 @@ impl TestSubscriber {
         Ok(())
     }
 
-    /// The notifications that have arrived.
+    /// Drains the notifications that have already arrived.
     pub(super) fn received(&mut self) -> Vec<Notification> {
         std::iter::from_fn(|| self.0.next().now_or_never().flatten()).collect()
     }
@@ -148,7 +148,7 @@ pub(super) async fn a_dropped_subscribe_leaves_no_subscription(
             return Ok(());
         }
     }
-    let how = format!("subscribe has not returned after {MOST_POLLS} polls.");
+    let how = format!("subscribe was still pending after {MOST_POLLS} polls.");
     Err(RuleFailure::Violated(how))
 }
 
@@ -223,7 +223,7 @@ pub(super) async fn subscribing_to_an_unreachable_store_is_an_error(
     )
 }
 
-/// Waits until the store has no subscriber.
+/// Waits until the server has no subscribers for the resource.
 async fn wait_until_unsubscribed(context: &Context<'_>, name: &Resource) -> RuleResult {
     let start = context.now();
     loop {
@@ -234,7 +234,7 @@ async fn wait_until_unsubscribed(context: &Context<'_>, name: &Resource) -> Rule
         let in_time = context.now() < start.after(SLOWEST);
         ensure!(
             in_time,
-            "after {SLOWEST:?}, there still were {subscribers} subscribers."
+            "after {SLOWEST:?}, there were still {subscribers} subscribers."
         );
         context.pause(start).await;
     }

@@ -1,4 +1,4 @@
-//! Clients that race for a lock on several threads, while holders release it or crash.
+//! Mutual exclusion among clients that race on multiple threads while holders release or crash.
 
 use std::{
     future::{Future, poll_fn},
@@ -33,8 +33,9 @@ pub(super) async fn holders_take_turns(context: &Context<'_>) -> RuleResult {
     };
     let start = context.now();
     run(millis(100), 13).await?;
-    // These turns take a second, unless the store is slow or rounds the TTL up to seconds. Then the
-    // short TTL has ended before a second holder can appear, so the check needs a longer one.
+    // These turns take about a second unless the backend is slow or rounds TTLs up to whole
+    // seconds. In that case, the short TTL elapses before a second holder could appear, so repeat
+    // the check with a longer one.
     if context.now().since(start) > Duration::from_millis(2_500) {
         run(millis(3_000), 4).await?;
     }
@@ -43,8 +44,9 @@ pub(super) async fn holders_take_turns(context: &Context<'_>) -> RuleResult {
 
 /// In each turn, all nodes but the last holder race for the lock. Every third holder crashes.
 ///
-/// A holder counts only until its TTL has passed since it sent its request, and the next one only
-/// from its answer. So a delay can hide a second holder, but never makes one up.
+/// A client counts as the holder from when it receives its response until, at the latest, one TTL
+/// after it sent the request. Delays can therefore hide an overlap but never cause a false
+/// positive.
 async fn take_turns(
     context: &Context<'_>,
     nodes: &[Arc<dyn LockNode>],
@@ -57,7 +59,7 @@ async fn take_turns(
         ttl.as_millis(),
         fence.is_some()
     ));
-    // The clocks of the store and of the subject may differ a little.
+    // Allow for some drift between the server's clock and the subject's.
     let validity = ttl.get() * 9 / 10;
     let mut held_until = context.now();
     let mut last_holder = None;
@@ -93,13 +95,13 @@ async fn take_turns(
             );
             ensure!(
                 fence.is_none() || counter > last_counter,
-                "the counter was {last_counter:?}, and for the next holder {counter:?}."
+                "the counter went from {last_counter:?} to {counter:?} for the next holder."
             );
             held_until = sent.after(validity);
             last_holder = Some(number);
             last_counter = counter;
         }
-        // From now on, only the store knows how far the counter has got.
+        // Stop sending a lower bound, so that the server has to remember the counter itself.
         fence = fence.and(Some(Fence::default()));
 
         let crashes = turn % 3 == 0;
@@ -114,8 +116,8 @@ async fn take_turns(
     Ok(())
 }
 
-/// Sends each request through the node with its number. Returns the numbers and counters of the
-/// grants, ordered by counter.
+/// Sends each request via the node at its index. Returns the index and counter of each grant,
+/// sorted by counter.
 async fn race(
     nodes: &[Arc<dyn LockNode>],
     requests: &[(usize, Request)],

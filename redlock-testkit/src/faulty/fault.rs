@@ -7,12 +7,12 @@ use std::{
 
 use redlock_core::{Delivery, FailureKind, Operation, Resource};
 
-/// A kind of request: an [`Operation`] without its values, or another method of
-/// [`LockNode`](redlock_core::LockNode).
+/// The type of request that a fault applies to: either an [`Operation`], ignoring its arguments, or
+/// one of the other [`LockNode`](redlock_core::LockNode) methods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum RequestKind {
-    /// A request for [`Operation::Acquire`], with and without a fence.
+    /// A request for [`Operation::Acquire`], with or without fencing.
     Acquire,
     /// A request for [`Operation::RaiseFence`].
     RaiseFence,
@@ -47,15 +47,15 @@ impl RequestKind {
     }
 }
 
-/// What happens to one call of a [`FaultyNode`](super::FaultyNode).
+/// A fault that a [`FaultyNode`](super::FaultyNode) injects into a single call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fault {
-    /// Nothing goes wrong.
+    /// The call behaves normally.
     None,
-    /// The request reaches the node this much later.
+    /// The request is delayed by the given duration before it reaches the node.
     DelayRequest(Duration),
-    /// The reply comes back this much later.
+    /// The node executes the request, but the reply is delayed by the given duration.
     DelayReply(Duration),
     /// The request is lost and the connection closes. The node does not execute it, but the
     /// caller cannot know that.
@@ -66,17 +66,19 @@ pub enum Fault {
     Duplicate,
     /// The request is lost, and the call never returns.
     Hang,
-    /// The node executes the request, and the call never returns.
+    /// The node executes the request, but the call never returns.
     HangAfter,
-    /// The request is refused without calling the node. An acquire is refused as if another token
-    /// held the lock. Extending, releasing or raising a fence is refused as if the lock were free.
-    /// Other requests are rejected.
+    /// The request is refused without reaching the node.
+    ///
+    /// An acquire is refused as if another token held the lock. An extension, a release or a
+    /// request to raise the fencing counter is refused as if the lock were free. Any other request
+    /// fails with [`FailureKind::Rejected`].
     Refuse,
-    /// The call fails with this error, and the node is not called.
+    /// The call fails with the given error without reaching the node.
     Fail {
-        /// The kind of the error.
+        /// The kind of error to return.
         kind: FailureKind,
-        /// What the error reports about the delivery of the request.
+        /// The delivery status that the error reports.
         delivery: Delivery,
     },
 }

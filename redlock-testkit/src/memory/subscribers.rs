@@ -1,4 +1,4 @@
-//! The subscriptions of a node in memory, and the faults of its notifications: [`Subscribers`].
+//! Pub/sub for an in-memory node: [`Subscribers`].
 
 use std::{collections::BTreeMap, mem};
 
@@ -6,16 +6,16 @@ use redlock_core::{Notification, Resource, Ticket};
 
 use crate::notifications::SinkHandle;
 
-/// The subscriptions of a node, and the faults of its notifications.
+/// A node's subscriptions, and the faults to inject into its notifications.
 #[derive(Debug, Default)]
 pub(super) struct Subscribers {
-    /// Each subscriber with the ID of its ticket.
+    /// The subscribers for each resource, with their ticket IDs.
     subscriptions: BTreeMap<Resource, Vec<(SinkHandle, Option<u32>)>>,
-    /// The permissions do not allow notifications.
+    /// Whether permission to use notifications has been revoked.
     pub(super) forbidden: bool,
-    /// How many of the next notifications are lost.
+    /// The number of upcoming notifications to drop.
     pub(super) lose: u64,
-    /// How many of the next notifications are sent twice.
+    /// The number of upcoming notifications to duplicate.
     pub(super) repeat: u64,
     /// The notifications held back so far. `None` while notifications are delivered normally.
     held_back: Option<Vec<Message>>,
@@ -28,7 +28,7 @@ pub(super) struct Subscribers {
 #[derive(Clone, Debug)]
 pub(super) enum Message {
     Notification(Notification, Vec<SinkHandle>),
-    /// The subscriptions have ended.
+    /// The subscriptions were closed.
     End(Vec<SinkHandle>),
 }
 
@@ -87,7 +87,7 @@ impl Subscribers {
         }
     }
 
-    /// Ends all subscriptions. Notifications that are held back are lost.
+    /// Closes all subscriptions and discards any notifications that were held back.
     pub(super) fn end_all(&mut self) {
         if let Some(held_back) = &mut self.held_back {
             held_back.clear();
@@ -137,7 +137,7 @@ impl Message {
     }
 }
 
-/// Decreases a number, and returns whether it was above zero.
+/// Decrements `left`, saturating at zero. Returns `true` if it was positive.
 const fn take_one(left: &mut u64) -> bool {
     let any = *left > 0;
     *left = left.saturating_sub(1);

@@ -329,7 +329,7 @@ fn a_ttl_longer_than_the_quarantine_is_rejected_also_before_a_restart() {
         .restart_policy(RestartPolicy::Quarantine { max_ttl });
     assert_eq!(
         fixture.acquire("u").unwrap_err().to_string(),
-        "a cannot be used: the TTL of 100ms is longer than 50ms, the limit of the quarantine"
+        "a cannot be used: the TTL of 100ms exceeds the quarantine's `max_ttl` of 50ms"
     );
     let node = &fixture.node;
     let token = token("t");

@@ -11,7 +11,8 @@ use crate::clock::ClockRate;
 /// A simulated process, with its own clock and its own tasks. Created by
 /// [`SimRuntime::client`](super::SimRuntime::client).
 ///
-/// It is a [`Runtime`] for a redlock. Clones refer to the same process.
+/// It implements [`Runtime`], so you can pass it to the `Redlock` builder. Clones share the same
+/// process.
 #[derive(Clone)]
 pub struct SimClient {
     executor: Arc<Executor>,
@@ -27,37 +28,37 @@ impl SimClient {
         }
     }
 
-    /// From now on, the clock runs `rate` times as fast as true time.
+    /// Makes this process's clock run `rate` times as fast as true time.
     ///
     /// Timers that are set while the rate is 0 never fire, even if the clock runs again later.
     ///
     /// # Panics
     ///
-    /// If the rate is negative, infinite or not a number.
+    /// Panics if `rate` is negative, infinite or NaN.
     #[track_caller]
     pub fn clock_rate(&self, rate: f64) {
         let rate = ClockRate::new(rate);
         self.executor.state().set_rate(self.id, rate);
     }
 
-    /// Moves the clock forward, but existing timers fire when they would have fired before. This is
-    /// what a process observes after its machine was suspended.
+    /// Steps the clock forward without making existing timers fire any sooner. This is what a
+    /// process observes when its machine resumes from suspend.
     pub fn step_clock_forward(&self, by: Duration) {
         self.executor.state().step_clock_forward(self.id, by);
     }
 
-    /// Pauses all tasks of the process for this long, as `SIGSTOP` or a long garbage collection
-    /// does. Its clock continues.
+    /// Suspends all of this process's tasks for the given duration while its clock keeps running,
+    /// like `SIGSTOP` or a long garbage collection pause.
     pub fn freeze(&self, by: Duration) {
         let until = self.executor.state().now().after(by);
         self.executor.freeze(self.id, until);
     }
 
-    /// Runs a task in this process.
+    /// Spawns a task in this process.
     ///
     /// # Errors
     ///
-    /// [`NoRuntime`] after the simulation was shut down.
+    /// Returns [`NoRuntime`] if the simulation has been shut down.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Result<(), NoRuntime> {
         self.executor.spawn(self.id, Box::pin(task))
     }
@@ -66,11 +67,11 @@ impl SimClient {
     ///
     /// # Errors
     ///
-    /// [`NoRuntime`] after the simulation was shut down.
+    /// Returns [`NoRuntime`] if the simulation has been shut down.
     ///
     /// # Cancel safety
     ///
-    /// If the returned future is dropped, the task continues.
+    /// The task keeps running if the returned future is dropped.
     pub fn run<T, F>(
         &self,
         future: F,
@@ -90,7 +91,7 @@ impl SimClient {
         }
     }
 
-    /// Completes when this much time has passed on the clock of this process.
+    /// Waits until the given duration has elapsed on this process's clock.
     ///
     /// # Cancel safety
     ///
@@ -100,20 +101,20 @@ impl SimClient {
         SimSleep::new(&self.executor, self.id, deadline)
     }
 
-    /// This process as a trait object, for builders.
+    /// Returns this process as a trait object that can be passed to builders.
     #[must_use]
     pub fn shared(&self) -> Arc<dyn Runtime> {
         Arc::new(self.clone())
     }
 
-    /// The reading of this process's clock. It cannot be compared with other clocks, nor with true
-    /// time.
+    /// Reads this process's clock. The result isn't comparable with other clocks or with true time.
     #[must_use]
     pub fn now(&self) -> Moment {
         self.executor.read_clock(self.id)
     }
 
-    /// The true time at which this process's clock reaches `moment`, if its rate does not change.
+    /// Returns the true time at which this process's clock reaches `moment`, assuming that its rate
+    /// doesn't change.
     #[must_use]
     pub fn true_time(&self, moment: Moment) -> Moment {
         self.executor.state().true_time(self.id, moment)

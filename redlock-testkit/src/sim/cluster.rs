@@ -12,10 +12,10 @@ use super::{
 };
 use crate::memory::MemoryNode;
 
-/// Nodes in memory behind a simulated network.
+/// A set of in-memory nodes behind a simulated network.
 ///
-/// Each client gets its own [links](Self::links). A request that was sent arrives even if the
-/// client drops the future of the call.
+/// Each client connects through its own [links](Self::links). Once a request has been sent,
+/// dropping the call's future doesn't stop it from arriving.
 ///
 /// ```
 /// use std::time::Duration;
@@ -29,7 +29,7 @@ use crate::memory::MemoryNode;
 /// let redlock = Redlock::builder()
 ///     .nodes(cluster.links())
 ///     .runtime(client.shared())
-///     .random(SimRandom::new(sim.random().number())) // makes the run repeatable
+///     .random(SimRandom::new(sim.random().number())) // makes the run reproducible
 ///     .build()?;
 ///
 /// let guard = sim.block_on(redlock.lock("orders").into_future())?;
@@ -52,7 +52,8 @@ pub struct SimCluster {
 }
 
 impl SimCluster {
-    /// This many empty nodes, `node-1`, `node-2` and so on, behind the default [`Network`].
+    /// Creates the given number of empty nodes behind the default [`Network`]. They are labeled
+    /// `node-1`, `node-2` and so on.
     #[must_use]
     pub fn new(sim: &SimRuntime, nodes: usize) -> Self {
         let node = |number| MemoryNode::new(format!("node-{number}"), sim.shared());
@@ -64,21 +65,22 @@ impl SimCluster {
         }
     }
 
-    /// Changes how messages travel from now on.
+    /// Sets the network conditions for all subsequent messages.
     pub fn network(&self, network: Network) {
         *lock(&self.network) = network;
     }
 
-    /// Limits the rate of the nodes: from now on, each executes one request at a time, and needs
-    /// this long for it. By default, requests take no time.
+    /// Limits throughput by making each node execute one request at a time and spend `time` on
+    /// each. By default, requests execute instantly.
     pub fn service_time(&self, time: Duration) {
         for service in &*self.services {
             lock(service).time = time;
         }
     }
 
-    /// Restarts and resumes all nodes, and sets the default [`Network`]. Links that were cut stay
-    /// cut.
+    /// Restarts crashed nodes, resumes hung ones and restores the default [`Network`].
+    ///
+    /// Links that were cut stay cut until you call [`SimLink::heal`].
     pub fn heal(&self) {
         self.network(Network::default());
         for node in self.nodes() {
@@ -87,7 +89,7 @@ impl SimCluster {
         }
     }
 
-    /// A link to each node, in order, for one client.
+    /// Creates the links for one client: one per node, in node order.
     #[must_use]
     pub fn links(&self) -> Vec<SimLink> {
         let link =
@@ -95,7 +97,7 @@ impl SimCluster {
         self.nodes.iter().zip(&*self.services).map(link).collect()
     }
 
-    /// The nodes, without the network.
+    /// Returns the underlying nodes, for direct access that bypasses the network.
     #[must_use]
     pub fn nodes(&self) -> &[MemoryNode] {
         &self.nodes

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Write};
 
-/// A hash of everything that has happened, and the messages if they are kept.
+/// A running hash of all events, plus the log messages if recording is enabled.
 ///
 /// The hash is FNV-1a without a random key, so it is the same in every process.
 #[derive(Debug)]
@@ -23,14 +23,14 @@ impl EventLog {
         self.lines.get_or_insert_default();
     }
 
-    /// Adds numbers to the hash. This is fast enough for each step.
+    /// Mixes numbers into the hash. This is cheap enough to call on every step.
     pub(super) fn numbers(&mut self, numbers: [u64; 3]) {
         for number in numbers {
             self.mix(number);
         }
     }
 
-    /// Adds a message to the hash and to the kept messages.
+    /// Hashes a message, and records it if recording is enabled.
     pub(super) fn text(&mut self, millis: f64, what: fmt::Arguments<'_>) {
         // Hashing cannot fail. If the `Display` of a value fails, the rest of the message is not
         // hashed.
@@ -38,7 +38,7 @@ impl EventLog {
         self.remark(millis, what);
     }
 
-    /// Adds a message to the kept messages only.
+    /// Records a message without hashing it, if recording is enabled.
     pub(super) fn remark(&mut self, millis: f64, what: fmt::Arguments<'_>) {
         if let Some(lines) = &mut self.lines {
             lines.push(format!("{millis:>12.3} ms  {what}"));

@@ -1,4 +1,4 @@
-//! Runs tasks and timers one step at a time, in an order that the seed decides: [`Executor`].
+//! Runs tasks and timers one step at a time, in an order determined by the seed: [`Executor`].
 
 use std::{
     fmt,
@@ -121,10 +121,10 @@ impl Executor {
         *added = hooks;
     }
 
-    /// Calls `look`. Clocks that it reads cause no stalls.
-    pub(super) fn without_stalls<T>(&self, look: impl FnOnce() -> T) -> T {
+    /// Calls `f` with stalls disabled.
+    pub(super) fn without_stalls<T>(&self, f: impl FnOnce() -> T) -> T {
         let before = self.stalls_are_off.swap(true, Ordering::Relaxed);
-        let result = look();
+        let result = f();
         self.stalls_are_off.store(before, Ordering::Relaxed);
         result
     }
@@ -138,7 +138,7 @@ impl Executor {
         drop(events);
     }
 
-    /// Reads the clock of a client. Then the process may stall.
+    /// Reads a client's clock, and may then inject a stall.
     pub(super) fn read_clock(&self, client: ClientId) -> Moment {
         let mut state = self.state();
         let reading = state.client_now(client);
@@ -239,7 +239,7 @@ impl Executor {
         Step::Done
     }
 
-    /// Polls a task. Returns `None` if it has ended, or its client is frozen.
+    /// Polls a task. Returns `None` if it has already completed or its client is frozen.
     fn poll_task(&self, id: TaskId, main: Option<TaskId>) -> Option<Step> {
         let (mut future, waker) = {
             let mut state = self.state();

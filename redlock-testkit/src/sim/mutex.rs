@@ -1,4 +1,4 @@
-//! Locking that ignores poison, so that a simulation can still be read after a test has panicked.
+//! Locking that ignores poisoning, so that a simulation can still be inspected after a panic.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// How messages travel between clients and nodes. Probabilities are from 0 to 1.
+/// Latency and fault settings for the simulated network. All probabilities are between 0 and 1.
 ///
 /// ```
 /// use std::time::Duration;
@@ -14,23 +14,24 @@ use std::time::Duration;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Network {
-    /// The shortest time that a message takes in one direction.
+    /// The minimum one-way latency.
     pub shortest_latency: Duration,
-    /// The longest time that a message usually takes in one direction.
+    /// The maximum one-way latency, not counting spikes.
     pub longest_latency: Duration,
-    /// The probability that a message takes longer, up to [`longest_spike`](Self::longest_spike).
+    /// The probability that a message hits a latency spike of up to
+    /// [`longest_spike`](Self::longest_spike).
     pub spikes: f64,
-    /// The longest time that such a message takes.
+    /// The maximum one-way latency during a spike.
     pub longest_spike: Duration,
-    /// How many connections a client has to each node. Messages keep their order only on the same
-    /// connection.
+    /// The number of connections from each client to each node. Message order is only preserved
+    /// within a connection.
     pub connections: usize,
     /// The probability that a request is lost.
     pub lose_request: f64,
     /// The probability that a reply is lost.
     pub lose_reply: f64,
-    /// The probability that a lost message causes no error: the call never returns. Otherwise the
-    /// connection closes, and the caller gets an error.
+    /// The probability that a lost message goes undetected, so that the call never returns.
+    /// Otherwise, the connection closes and the caller gets an error.
     pub silence: f64,
     /// The probability that the connection closes after a request was sent. The caller gets an
     /// error, but the request arrives.
@@ -45,13 +46,14 @@ pub struct Network {
     pub lose_notification: f64,
     /// The probability that a notification arrives twice.
     pub duplicate_notification: f64,
-    /// The probability that a notification is lost because its connection closes. All streams of
-    /// that client from that node end.
+    /// The probability that a notification is lost because its connection closes, which ends all
+    /// streams between that client and node.
     pub end_streams: f64,
 }
 
 impl Default for Network {
-    /// One connection to each node, 0.1 to 1 ms in each direction, and nothing goes wrong.
+    /// Returns a fault-free network with one connection per node and a one-way latency of 0.1 to
+    /// 1 ms.
     fn default() -> Self {
         Self {
             shortest_latency: Duration::from_micros(100),

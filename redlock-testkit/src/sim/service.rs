@@ -1,10 +1,10 @@
-//! The limited rate of a simulated node: [`Service`].
+//! The throughput limit of a simulated node: [`Service`].
 
 use std::time::Duration;
 
 use redlock_core::Moment;
 
-/// Executes the requests of all clients of a node, one after the other.
+/// Serializes the requests that a node receives from all of its clients.
 #[derive(Debug, Default)]
 pub(super) struct Service {
     /// How long each request takes.

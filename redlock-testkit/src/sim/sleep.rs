@@ -14,7 +14,7 @@ use super::{
     state::{ClientId, EventKey},
 };
 
-/// Completes when the clock of a client reaches a deadline.
+/// Completes when a client's clock reaches a deadline.
 pub(super) struct SimSleep {
     executor: Arc<Executor>,
     client: ClientId,

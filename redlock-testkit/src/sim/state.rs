@@ -25,9 +25,10 @@ pub(super) struct SimState {
     event_count: u64,
     clients: Vec<ClientState>,
     pub(super) step_time: Duration,
-    /// The probability that a client stalls after it has read its clock, and the longest stall.
+    /// The probability that a client stalls after reading its clock, and the maximum stall
+    /// duration.
     pub(super) stalls: (f64, Duration),
-    /// The total time of all stalls.
+    /// The total time spent in stalls.
     pub(super) stalled: Duration,
     pub(super) log: EventLog,
     pub(super) closed: bool,
@@ -40,13 +41,13 @@ pub(super) type ClientId = usize;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EventKey {
     at: Moment,
-    /// A random number, which orders events at the same time.
+    /// A random tiebreaker for simultaneous events.
     rank: u64,
-    /// Different for each event.
+    /// A unique sequence number.
     pub(super) number: u64,
 }
 
-/// What a step runs. The number is part of the hash of the log.
+/// What a step runs. The discriminant is included in the log hash.
 #[derive(Clone, Copy)]
 pub(super) enum StepKind {
     Task = 0,
@@ -134,7 +135,7 @@ impl SimState {
         self.events.remove(&key)
     }
 
-    /// Replaces the waker of a timer, and returns the old one. `None` if the timer has fired.
+    /// Replaces a timer's waker and returns the old one, or `None` if the timer has already fired.
     pub(super) fn replace_waker(&mut self, key: EventKey, waker: &Waker) -> Option<Waker> {
         match self.events.get_mut(&key)? {
             Event::Wake(old) => Some(std::mem::replace(old, waker.clone())),
@@ -179,13 +180,13 @@ impl SimState {
         self.clients[client].clock.step_forward(self.now, by);
     }
 
-    /// The reading of a client's clock.
+    /// Reads a client's clock.
     pub(super) fn client_now(&self, client: ClientId) -> Moment {
         let reading = self.clients[client].clock.read(self.now);
         Moment::at(Duration::from_nanos(reading.nanos()))
     }
 
-    /// The true time at which a client's clock reaches `moment`.
+    /// Returns the true time at which a client's clock reaches `moment`.
     pub(super) fn true_time(&self, client: ClientId, moment: Moment) -> Moment {
         let reading = u64::try_from(moment.since_origin().as_nanos()).unwrap_or(u64::MAX);
         self.clients[client]
@@ -200,7 +201,7 @@ impl SimState {
         drop(self.add_event(until, random, Event::Unfreeze(client)));
     }
 
-    /// Ends a freeze, unless it was prolonged. Returns the tasks that are ready.
+    /// Unfreezes a client unless its freeze was extended. Returns the tasks that are ready to run.
     pub(super) fn unfreeze(&mut self, client: ClientId) -> Vec<TaskId> {
         let client = &mut self.clients[client];
         if client.frozen_until.is_none_or(|until| self.now < until) {

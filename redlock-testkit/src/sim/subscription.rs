@@ -13,7 +13,7 @@ use crate::notifications::{NotificationBuffer, NotificationSink, NotificationStr
 /// A subscription with notifications that travel over the simulated network.
 pub(super) struct SimSubscription {
     link: Arc<Transport>,
-    /// All subscriptions of the link, which end together when its connection closes.
+    /// All subscriptions on the same link, which are closed together with its connection.
     siblings: Arc<SimSubscriptions>,
     resource: Resource,
     buffer: Arc<NotificationBuffer>,
@@ -24,7 +24,8 @@ pub(super) struct SimSubscription {
 pub(super) struct SimSubscriptions(Mutex<Vec<Weak<SimSubscription>>>);
 
 impl SimSubscription {
-    /// A stream for a subscription that the node does not have yet. Dropping it unsubscribes.
+    /// Creates the stream for a subscription that isn't registered with the node yet. Dropping the
+    /// stream unsubscribes.
     pub(super) fn open(
         link: &Arc<Transport>,
         siblings: &Arc<SimSubscriptions>,
@@ -45,7 +46,7 @@ impl SimSubscription {
         })
     }
 
-    /// Ends the stream at once. The node notices it when the message arrives.
+    /// Ends the stream immediately. The node finds out when the unsubscribe message arrives.
     fn close(self: Arc<Self>) {
         self.buffer.end();
         let link = Arc::clone(&self.link);
@@ -80,8 +81,8 @@ impl NotificationSink for SimSubscription {
         }
     }
 
-    /// Ends the stream, even if the link is cut: a client notices by itself that a connection is
-    /// dead.
+    /// Ends the stream even if the link is cut, since a client detects a dead connection on its
+    /// own.
     fn end(&self) {
         let connection = self.link.connection();
         let arrival = self.link.arrival(connection, MessageKind::Notification);

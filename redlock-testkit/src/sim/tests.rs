@@ -222,7 +222,7 @@ fn steps_take_the_configured_time() {
 }
 
 #[test]
-#[should_panic(expected = "all tasks wait, and there is no timer left")]
+#[should_panic(expected = "deadlock: all tasks are blocked and no timers are pending")]
 fn waiting_without_a_timer_panics() {
     SimRuntime::new(0).block_on(std::future::pending::<()>());
 }

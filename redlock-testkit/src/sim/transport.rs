@@ -1,4 +1,4 @@
-//! Delays, loses and duplicates the messages of one link: [`Transport`].
+//! Delays, drops and duplicates the messages on one link: [`Transport`].
 
 use std::{
     fmt,
@@ -59,8 +59,8 @@ impl Transport {
         }
     }
 
-    /// Sends a request to the node, and its answer to `reply`, unless the network loses one of
-    /// them.
+    /// Sends a request to the node and delivers the response to `reply`, unless the network drops
+    /// either message.
     pub(super) fn send<A, T>(
         self: &Arc<Self>,
         name: &'static str,
@@ -110,22 +110,21 @@ impl Transport {
                 "  {} received {name} {arguments:?}",
                 link.node.label()
             ));
-            let mut answer = call(link.node.clone(), arguments);
-            match (&mut answer).now_or_never() {
-                Some(result) => link.answer(connection, result, reply),
+            let mut response = call(link.node.clone(), arguments);
+            match (&mut response).now_or_never() {
+                Some(result) => link.respond(connection, result, reply),
                 None => {
-                    // The node hangs.
+                    // The node is hung.
                     let waiting = Arc::clone(&link);
-                    let task = async move { waiting.answer(connection, answer.await, reply) };
-                    // Spawning only fails after the simulation has ended, when the answer no longer
-                    // matters.
+                    let task = async move { waiting.respond(connection, response.await, reply) };
+                    // Spawning only fails after shutdown, when the response no longer matters.
                     let _ = link.sim.spawn(task);
                 }
             }
         });
     }
 
-    /// Runs `request` when it has arrived, and the node has finished all earlier ones.
+    /// Runs `request` once it has arrived and the node has finished all earlier requests.
     fn execute(self: &Arc<Self>, arrival: Moment, request: impl FnOnce() + Send + 'static) {
         let link = Arc::clone(self);
         self.sim.at(arrival, move || {
@@ -139,15 +138,17 @@ impl Transport {
         });
     }
 
-    /// Sends the node's answer back to the caller.
-    fn answer<T: fmt::Debug + Send + 'static>(
+    /// Sends the node's response back to the caller.
+    fn respond<T: fmt::Debug + Send + 'static>(
         &self,
         connection: usize,
         result: Result<T, NodeError>,
         reply: Option<ReplySender<T>>,
     ) {
-        self.sim
-            .remark(format_args!("  {} answered {result:?}", self.node.label()));
+        self.sim.remark(format_args!(
+            "  {} responded with {result:?}",
+            self.node.label()
+        ));
         let Some(reply) = reply else { return };
         if self.is_cut() {
             drop(reply);
@@ -166,7 +167,7 @@ impl Transport {
         }
     }
 
-    /// A message is lost. Either the connection closes, or the caller never gets an answer.
+    /// Drops a message. Either the connection closes or the caller never gets a response.
     fn lose<T: Send + 'static>(&self, reply: ReplySender<T>) {
         if self.sim.random().chance(self.network().silence) {
             drop(reply);
@@ -175,7 +176,7 @@ impl Transport {
         }
     }
 
-    /// The caller gets an error, possibly before its request arrives.
+    /// Returns an error to the caller, possibly before its request reaches the node.
     fn fail<T: Send + 'static>(&self, reply: ReplySender<T>, error: NodeError) {
         let longest = self.network().longest_latency / 4;
         let after = self.sim.random().between(Duration::ZERO, longest);
@@ -193,7 +194,7 @@ impl Transport {
             .at(arrival, move || node.unsubscribe(&resource, &subscriber));
     }
 
-    /// The index of a random connection.
+    /// Returns the index of a random connection.
     pub(super) fn connection(&self) -> usize {
         let connections = self.network().connections as u64;
         self.sim.random().below(connections) as usize

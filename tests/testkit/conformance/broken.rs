@@ -43,7 +43,7 @@ async fn racing_threads_and_crashing_holders_find_these_defects() {
         (TimersOutliveReleases, "another holder"),
         (TimersOfWholeSecondsOutliveReleases, "3000 ms"),
         (OnlyInspectRemovesExpiredLocks, "still refused"),
-        (CountersAreCached, "the counter was"),
+        (CountersAreCached, "the counter went from"),
     ] {
         let finding = check(rule, &DefectiveStore::new(Some(defect))).await;
         assert!(
@@ -58,7 +58,7 @@ async fn a_node_that_never_answers_breaks_every_rule() {
     let report = Report::of("silent", async || DefectiveStore::new(Some(NeverAnswers))).await;
     for (_, rule, finding) in report.findings() {
         assert!(
-            matches!(finding, Finding::Broken(how) if how.contains("has not ended")),
+            matches!(finding, Finding::Broken(how) if how.contains("check timed out")),
             "{rule:?}"
         );
     }

@@ -9,14 +9,16 @@ use redlock_testkit::{
 use crate::conformance::{defect::Defect, memory::Memory, store::DefectiveStore};
 
 #[tokio::test(start_paused = true)]
-#[should_panic(expected = "After a release, the resource is free. But the resource is not free.")]
+#[should_panic(
+    expected = "After a release, the resource is free. Violation: the resource is not free."
+)]
 async fn a_broken_rule_fails_its_test() {
     let subject = DefectiveStore::new(Some(Defect::ReleaseDoesNothing));
     assert_conforms("a_released_lock_is_free", &subject, &[]).await;
 }
 
 #[tokio::test(start_paused = true)]
-#[should_panic(expected = "is not applicable: nothing is prepared in the store")]
+#[should_panic(expected = "is not applicable: the node caches nothing on the server")]
 async fn a_rule_that_is_not_applicable_fails_unless_it_is_listed() {
     let rule = "lost_scripts_are_loaded_again";
     assert_conforms(rule, &Memory(MemoryNode::named("a")), &[]).await;
@@ -69,7 +71,7 @@ async fn a_supported_feature_must_not_be_listed() {
 }
 
 #[tokio::test(start_paused = true)]
-#[should_panic(expected = "there is no rule releasing_freezes")]
+#[should_panic(expected = "there is no rule named releasing_freezes")]
 async fn a_misspelled_rule_fails() {
     assert_conforms(
         "a_released_lock_is_free",
@@ -104,8 +106,8 @@ async fn a_report_shows_broken_rules_and_those_that_are_not_applicable() {
         ["holds", "BROKEN"]
     );
     assert_eq!(row("no_credentials_are_shown"), ["n/a", "holds"]);
-    let broken = "* bad: a_release_needs_the_holders_token is broken: A release with another token \
-                  is refused, and the holder keeps the lock. But";
+    let broken = "* bad: a_release_needs_the_holders_token is broken: Releasing with a different \
+                  token is refused, and the holder keeps the lock. Violation:";
     assert!(text.contains(broken), "{text}");
     assert!(text.contains("* memory: no_credentials_are_shown is not applicable: the node has"));
 }
