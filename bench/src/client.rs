@@ -61,16 +61,19 @@ pub(crate) enum ClientKind {
     RedlocksDeadpool,
     /// `redlocks` with nodes in memory, as many as there are servers.
     RedlocksMemory,
-    /// `redlocks` on PostgreSQL. `hot-lock` and `postgres` start a server for it.
+    /// `redlocks` on PostgreSQL.
     #[value(hide = true)]
     RedlocksPostgres,
     /// An advisory lock of PostgreSQL. Only `hot-lock` starts a server for it.
     #[value(hide = true)]
     AdvisoryLock,
+    /// Advisory locks with a connection for each concurrent request. Only used by `per-key`.
+    #[value(hide = true)]
+    AdvisoryLockPool,
     /// Two plain statements on a row of PostgreSQL. Only `postgres` starts a server for it.
     #[value(hide = true)]
     LeaseRow,
-    /// `redlocks` on MySQL. Only `mysql` starts a server for it.
+    /// `redlocks` on MySQL.
     #[value(hide = true)]
     RedlocksMysql,
     /// Two plain statements on a row of MySQL. Only `mysql` starts a server for it.
@@ -81,6 +84,10 @@ pub(crate) enum ClientKind {
     /// `rslock` without Nagle's algorithm.
     #[cfg(feature = "peers")]
     RslockNodelay,
+    /// `rslock` with `TCP_NODELAY` and a 10 ms retry delay. Only used by `per-key`.
+    #[cfg(feature = "peers")]
+    #[value(hide = true)]
+    RslockTuned,
     #[cfg(feature = "peers")]
     DistributedLockRedis,
     #[cfg(feature = "peers")]
@@ -94,17 +101,12 @@ pub(crate) enum ClientKind {
 }
 
 impl ClientKind {
-    /// The clients that can be measured with Redis servers.
+    /// Returns the clients that `pairs` and `faults` measure on Redis. The hidden variants belong
+    /// to other benchmarks.
     pub(crate) fn for_redis() -> impl Iterator<Item = Self> {
         Self::value_variants().iter().copied().filter(|kind| {
-            !matches!(
-                kind,
-                Self::RedlocksPostgres
-                    | Self::AdvisoryLock
-                    | Self::LeaseRow
-                    | Self::RedlocksMysql
-                    | Self::MysqlLeaseRow
-            )
+            kind.to_possible_value()
+                .is_some_and(|value| !value.is_hide_set())
         })
     }
 
@@ -119,13 +121,15 @@ impl ClientKind {
             Self::RedlocksDeadpool => "**redlocks, deadpool-redis**",
             Self::RedlocksMemory => "redlocks, nodes in memory",
             Self::RedlocksPostgres => "**redlocks, PostgreSQL**",
-            Self::AdvisoryLock => "PostgreSQL advisory lock",
+            Self::AdvisoryLock | Self::AdvisoryLockPool => "PostgreSQL advisory lock",
             Self::RedlocksMysql => "**redlocks, MySQL**",
             Self::LeaseRow | Self::MysqlLeaseRow => "a plain lease row, 64 connections",
             #[cfg(feature = "peers")]
             Self::Rslock => "rslock",
             #[cfg(feature = "peers")]
             Self::RslockNodelay => "rslock, TCP_NODELAY",
+            #[cfg(feature = "peers")]
+            Self::RslockTuned => "rslock, 10 ms retry delay",
             #[cfg(feature = "peers")]
             Self::DistributedLockRedis => "distributed-lock-redis",
             #[cfg(feature = "peers")]
@@ -157,12 +161,15 @@ impl ClientKind {
             Self::RedlocksMemory => redlocks::over_memory(urls.len())?,
             Self::RedlocksPostgres | Self::RedlocksMysql => redlocks::over_database(urls)?,
             Self::AdvisoryLock => postgres::connect(urls).await?,
+            Self::AdvisoryLockPool => postgres::connect_pool(urls).await?,
             Self::LeaseRow => lease_row::connect::<PostgresSession>(urls).await?,
             Self::MysqlLeaseRow => lease_row::connect::<MySqlSession>(urls).await?,
             #[cfg(feature = "peers")]
             Self::Rslock => peers::rslock(urls),
             #[cfg(feature = "peers")]
             Self::RslockNodelay => peers::rslock_nodelay(urls)?,
+            #[cfg(feature = "peers")]
+            Self::RslockTuned => peers::rslock_tuned(urls)?,
             #[cfg(feature = "peers")]
             Self::DistributedLockRedis => peers::distributed_lock_redis(urls).await?,
             #[cfg(feature = "peers")]

@@ -14,10 +14,12 @@ mod mysql;
 #[cfg(target_os = "linux")]
 mod network;
 mod pairs;
+mod per_key;
 mod postgres;
 mod report;
 mod semaphore;
 mod series;
+mod trace;
 mod worker;
 
 use std::{error::Error, num::NonZeroUsize, path::PathBuf, process::ExitCode};
@@ -55,6 +57,8 @@ struct Settings {
 
 #[derive(Debug, Subcommand)]
 enum Benchmark {
+    /// Acquisition latency against load, for a service with many keys of which a few are popular.
+    PerKey(per_key::Options),
     /// Acquires and releases without contention: latency, pairs per second, processor time and
     /// allocations.
     Pairs {
@@ -112,6 +116,7 @@ fn run(
     }
     let _awake = settings.awake.then(Awake::start).transpose()?;
     let report = match benchmark {
+        Benchmark::PerKey(options) => per_key::measure(&options, &settings),
         Benchmark::Pairs {
             selection, other, ..
         } => pairs::measure(&selection, other, &settings),

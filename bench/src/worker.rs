@@ -30,6 +30,7 @@ use crate::{
     client::{ClientKind, LockClient},
     contention::Contest,
     load::Load,
+    trace::Replay,
 };
 
 /// What a worker does next.
@@ -39,6 +40,8 @@ pub(crate) enum Request {
     Load(Load),
     /// Competes with other workers. Returns a list of [`Attempt`](crate::contention::Attempt)s.
     Contend(Contest),
+    /// Replays part of a trace. Returns a list of [`Outcome`](crate::trace::Outcome)s.
+    Replay(Replay),
 }
 
 /// A process that locks. It ends when this is dropped.
@@ -155,6 +158,7 @@ async fn execute(
     let result = match request {
         Request::Load(load) => serde_json::to_value(load.run(client).await?),
         Request::Contend(contest) => serde_json::to_value(contest.run(client).await?),
+        Request::Replay(replay) => serde_json::to_value(replay.run(client).await?),
     };
     Ok(result?)
 }

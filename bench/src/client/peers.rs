@@ -1,7 +1,7 @@
 //! Other lock libraries. Each is used as in its own documentation, and two also with
 //! `TCP_NODELAY`.
 
-use std::{future::ready, sync::Arc};
+use std::{future::ready, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use distributed_lock_core::prelude::*;
@@ -22,16 +22,27 @@ pub(super) fn rslock(urls: &[String]) -> Box<dyn LockClient> {
 }
 
 pub(super) fn rslock_nodelay(urls: &[String]) -> Result<Box<dyn LockClient>, Failure> {
+    Ok(Box::new(Rslock(nodelay_manager(urls)?)))
+}
+
+pub(super) fn rslock_tuned(urls: &[String]) -> Result<Box<dyn LockClient>, Failure> {
+    let mut manager = nodelay_manager(urls)?;
+    // Only the delay changes: three attempts is rslock's default.
+    manager.set_retry(3, Duration::from_millis(10));
+    Ok(Box::new(Rslock(manager)))
+}
+
+fn nodelay_manager(urls: &[String]) -> Result<LockManager, Failure> {
     let settings = TcpSettings::default().set_nodelay(true);
     let mut servers = Vec::new();
     for url in urls {
         let server: ConnectionInfo = url.parse()?;
         servers.push(server.set_tcp_settings(settings.clone()));
     }
-    Ok(Box::new(Rslock(LockManager::new(servers))))
+    Ok(LockManager::new(servers))
 }
 
-/// It tries again after a random time up to 200 ms.
+/// Retries after a random delay, which is at most 200 ms by default.
 struct Rslock(LockManager);
 
 #[async_trait]

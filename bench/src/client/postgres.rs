@@ -6,6 +6,8 @@ use std::{
 };
 
 use async_trait::async_trait;
+use futures::future::try_join_all;
+use tokio::sync::Mutex;
 use tokio_postgres::{Client, NoTls, Statement};
 
 use super::{HeldLock, LockClient};
@@ -25,6 +27,16 @@ pub(super) async fn connect(urls: &[String]) -> Result<Box<dyn LockClient>, Fail
         client,
         lock,
         unlock,
+    })))
+}
+
+/// Opens a pool that gives each concurrent request its own connection, so that tasks can contend
+/// for the same resource. The pool grows on demand.
+pub(super) async fn connect_pool(urls: &[String]) -> Result<Box<dyn LockClient>, Failure> {
+    let sessions = try_join_all((0..INITIAL_POOL_SIZE).map(|_| connect(urls))).await?;
+    Ok(Box::new(Arc::new(Pool {
+        urls: urls.to_vec(),
+        idle: Mutex::new(sessions),
     })))
 }
 
@@ -65,3 +77,45 @@ impl HeldLock for AdvisoryLock {
         row.is_ok_and(|row| row.get(0))
     }
 }
+
+struct Pool {
+    urls: Vec<String>,
+    idle: Mutex<Vec<Box<dyn LockClient>>>,
+}
+
+#[async_trait]
+impl LockClient for Arc<Pool> {
+    async fn acquire(&self, resource: &str) -> Result<Box<dyn HeldLock>, Failure> {
+        let idle = self.idle.lock().await.pop();
+        let session = match idle {
+            Some(session) => session,
+            None => connect(&self.urls).await?,
+        };
+        // A cancelled call discards its session, because the server may still grant it the lock.
+        let lock = session.acquire(resource).await?;
+        Ok(Box::new(PooledLock {
+            pool: Self::clone(self),
+            session,
+            lock,
+        }))
+    }
+}
+
+struct PooledLock {
+    pool: Arc<Pool>,
+    session: Box<dyn LockClient>,
+    lock: Box<dyn HeldLock>,
+}
+
+#[async_trait]
+impl HeldLock for PooledLock {
+    async fn release(self: Box<Self>) -> bool {
+        let is_released = self.lock.release().await;
+        if is_released {
+            self.pool.idle.lock().await.push(self.session);
+        }
+        is_released
+    }
+}
+
+const INITIAL_POOL_SIZE: usize = 8;

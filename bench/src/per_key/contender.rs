@@ -1,0 +1,127 @@
+//! The clients that the per-key benchmark compares, and the servers they run on.
+
+use clap::ValueEnum;
+use redlocks_tests::{
+    mysql::MySql,
+    postgres::{Postgres, PostgresOptions},
+    server::Servers,
+};
+
+use crate::{Failure, client::ClientKind, mysql};
+
+/// A combination of a client and a backend.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum Contender {
+    /// redlocks with one Redis URL.
+    Redis,
+    /// redlocks with three Redis URLs.
+    RedisQuorum,
+    /// redlocks with a deadpool-redis pool.
+    RedisPool,
+    /// rslock with its default retry delay of up to 200 ms.
+    #[cfg(feature = "peers")]
+    Rslock,
+    /// rslock with a retry delay of up to 10 ms.
+    #[cfg(feature = "peers")]
+    RslockTuned,
+    /// redlocks with a PostgreSQL URL.
+    Postgres,
+    /// redlocks with `?pgbouncer=true`, connected directly to PostgreSQL.
+    Pgbouncer,
+    /// PostgreSQL advisory locks, with a connection for each concurrent request.
+    Advisory,
+    /// redlocks with a MySQL URL.
+    Mysql,
+}
+
+impl Contender {
+    /// Returns the row label. `scripts/pictures` looks up its series by these labels.
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Redis => "redlocks, 1 Redis server",
+            Self::RedisQuorum => "redlocks, 3 Redis servers",
+            Self::RedisPool => "redlocks, deadpool-redis pool",
+            #[cfg(feature = "peers")]
+            Self::Rslock => "rslock, default retry delay",
+            #[cfg(feature = "peers")]
+            Self::RslockTuned => "rslock, 10 ms retry delay",
+            Self::Postgres => "redlocks, PostgreSQL",
+            Self::Pgbouncer => "redlocks, PostgreSQL in PgBouncer mode",
+            Self::Advisory => "PostgreSQL advisory lock",
+            Self::Mysql => "redlocks, MySQL",
+        }
+    }
+
+    /// Starts this contender's servers, and returns them with the client to use.
+    pub(super) fn start(self) -> Result<(ClientKind, Backend), Failure> {
+        Ok(match self {
+            Self::Redis => (ClientKind::Redlocks, Backend::redis(1)?),
+            Self::RedisQuorum => (ClientKind::Redlocks, Backend::redis(3)?),
+            Self::RedisPool => (ClientKind::RedlocksDeadpool, Backend::redis(1)?),
+            #[cfg(feature = "peers")]
+            Self::Rslock => (ClientKind::RslockNodelay, Backend::redis(1)?),
+            #[cfg(feature = "peers")]
+            Self::RslockTuned => (ClientKind::RslockTuned, Backend::redis(1)?),
+            Self::Postgres => (ClientKind::RedlocksPostgres, Backend::postgres("")?),
+            Self::Pgbouncer => (
+                ClientKind::RedlocksPostgres,
+                Backend::postgres("?pgbouncer=true")?,
+            ),
+            Self::Advisory => (ClientKind::AdvisoryLockPool, Backend::postgres("")?),
+            Self::Mysql => (
+                ClientKind::RedlocksMysql,
+                Backend::MySql(Box::new(mysql::start_server()?)),
+            ),
+        })
+    }
+}
+
+/// A contender's servers, which shut down when dropped.
+pub(super) enum Backend {
+    Redis(Servers),
+    Postgres {
+        server: Box<Postgres>,
+        url_query: &'static str,
+    },
+    MySql(Box<MySql>),
+}
+
+impl Backend {
+    pub(super) fn urls(&self) -> Vec<String> {
+        match self {
+            Self::Redis(servers) => servers.urls(),
+            Self::Postgres { server, url_query } => vec![server.url() + url_query],
+            Self::MySql(server) => vec![server.url()],
+        }
+    }
+
+    /// Returns the number of commands that the first Redis server has executed, including those
+    /// called from scripts, or `None` for other backends.
+    pub(super) fn commands(&self) -> Result<Option<u64>, Failure> {
+        let Self::Redis(servers) = self else {
+            return Ok(None);
+        };
+        let info: String = servers[0].cmd(&["INFO", "stats"])?;
+        let count = info
+            .lines()
+            .find_map(|line| line.strip_prefix("total_commands_processed:"))
+            .ok_or("the server does not report a command count")?;
+        Ok(Some(count.trim().parse()?))
+    }
+
+    fn redis(servers: usize) -> Result<Self, Failure> {
+        Ok(Self::Redis(Servers::start(servers)?))
+    }
+
+    fn postgres(url_query: &'static str) -> Result<Self, Failure> {
+        let server = PostgresOptions::new()
+            .on_disk()
+            .set("shared_buffers", "128MB")
+            .set("max_connections", "400")
+            .start()?;
+        Ok(Self::Postgres {
+            server: Box::new(server),
+            url_query,
+        })
+    }
+}
