@@ -23,7 +23,6 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
 /// Starts a server that flushes every commit to disk.
 pub(crate) fn start_server() -> Result<MySql, Failure> {
     let server = MySqlOptions::new()
-        .on_disk()
         .set("innodb_buffer_pool_size", "128M")
         .set("innodb_flush_log_at_trx_commit", "1")
         .start()?;

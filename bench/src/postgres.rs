@@ -13,7 +13,6 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
         ("A commit takes 5 ms more", "5000"),
     ] {
         let server = PostgresOptions::new()
-            .on_disk()
             .set("shared_buffers", "128MB")
             .set("commit_delay", micros)
             .set("commit_siblings", "0")

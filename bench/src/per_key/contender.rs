@@ -115,7 +115,6 @@ impl Backend {
 
     fn postgres(url_query: &'static str) -> Result<Self, Failure> {
         let server = PostgresOptions::new()
-            .on_disk()
             .set("shared_buffers", "128MB")
             .set("max_connections", "400")
             .start()?;
