@@ -23,7 +23,7 @@ const DOWN: Fault = Fault::Fail {
 };
 
 /// Extends the lock until it is lost. Returns the number of extensions.
-async fn extend_until_lost(guard: &mut Guard) -> u32 {
+async fn extend_until_lost(guard: &Guard) -> u32 {
     let mut extended = 0;
     while guard.extend(8 * SECOND).await.is_ok() {
         extended += 1;
@@ -44,7 +44,7 @@ async fn reset_all_also_removes_a_lock_that_is_being_renewed() {
         let builder = nodes.builder().ttl(8 * SECOND).node_timeout(2 * SECOND);
         let holder = builder.renewal(Renewal::off()).build().unwrap();
         let operator = nodes.builder().node_timeout(2 * SECOND).build().unwrap();
-        let mut guard = holder.lock("order:1").await.unwrap();
+        let guard = holder.lock("order:1").await.unwrap();
         assert!(holder.flush(FLUSH_LIMIT).await);
         for node in [0, 1] {
             nodes.script(
@@ -65,7 +65,7 @@ async fn reset_all_also_removes_a_lock_that_is_being_renewed() {
         };
         let (results, lost) = futures::join!(
             resetting,
-            timeout(5 * SECOND, extend_until_lost(&mut guard))
+            timeout(5 * SECOND, extend_until_lost(&guard))
         );
         assert!(
             lost.is_ok(),

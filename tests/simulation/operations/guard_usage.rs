@@ -12,7 +12,7 @@ use super::{expect::CancelPoint, tracked_hold::HoldEnd, workload::ClientWorkload
 use crate::harness::Kind;
 
 impl ClientWorkload {
-    pub(crate) async fn hold(&self, mut guard: Guard) {
+    pub(crate) async fn hold(&self, guard: Guard) {
         let hold = self.track(&guard, self.settings.min_hold);
         if self.random().chance(self.settings.loss_listeners) {
             self.listen_for_loss(hold, guard.loss_signal());
@@ -23,7 +23,7 @@ impl ClientWorkload {
             self.client
                 .sleep(self.random().between(Duration::ZERO, ttl * 6 / 10))
                 .await;
-            self.extend(&mut guard).await;
+            self.extend(&guard).await;
         }
         let too_long = if self.random().chance(0.2) {
             ttl
@@ -67,7 +67,7 @@ impl ClientWorkload {
         self.client.spawn(listener).expect("the simulation runs");
     }
 
-    async fn extend(&self, guard: &mut Guard) {
+    async fn extend(&self, guard: &Guard) {
         let ttl = self
             .random()
             .between(self.settings.ttl / 2, self.settings.ttl * 2);
