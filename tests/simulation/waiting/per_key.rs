@@ -15,7 +15,10 @@ fn polling_keeps_up_with_a_tight_retry_loop_and_sends_no_more_requests() {
     let found = format!("polling: {polling:?}, retry loop: {retry_loop:?}");
     println!("{found}");
     assert!(retry_loop.p99 > HOLD, "too little contention: {found}");
-    assert!(polling.p99 <= retry_loop.p99 * 3 / 2, "{found}");
+    assert!(
+        polling.p99 <= retry_loop.p99 * 3 / 2,
+        "polling is too slow: {found}"
+    );
     assert!(polling.node_requests <= retry_loop.node_requests, "{found}");
 }
 
