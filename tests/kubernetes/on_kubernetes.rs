@@ -157,7 +157,8 @@ async fn a_role_without_list_fails_only_the_calls_that_need_it() {
         for call in 0..8 {
             let names = [format!("a{call}"), format!("b{call}")];
             let error = redlock.lock_all(names).try_acquire().await.unwrap_err();
-            assert!(error.to_string().contains("may not `list`"), "{error}");
+            let message = error.to_string();
+            assert!(message.contains("is not allowed to `list`"), "{message}");
         }
         let unrelated = redlock.lock(format!("unrelated{round}"));
         let guard = unrelated.try_acquire().await.unwrap().unwrap();
