@@ -1,4 +1,4 @@
-//! The pauses that protect a server, in virtual time.
+//! Tests reconnect and write backoff in virtual time.
 
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
@@ -19,7 +19,7 @@ use crate::{
 #[derive(Clone)]
 struct Address(Arc<Mutex<Server>>);
 
-/// Clones are connections.
+/// Each clone acts as a connection.
 #[derive(Clone, Default, derive_more::Deref)]
 struct Server(Arc<ServerState>);
 
@@ -40,7 +40,7 @@ enum Health {
     Working,
     Down,
     Frozen,
-    /// Each request is answered, but each commit hangs.
+    /// The server responds, but commits hang.
     DiskFull,
     /// Each swap finds that its record has changed.
     Contended,
@@ -160,7 +160,7 @@ impl Process {
         Session::new("store", &mut connection).call(&request).await
     }
 
-    /// Keeps the node busy for this long, with more callers than it has connections, and with sweeps.
+    /// Keeps the node busy for `time` with sweeps and more callers than it has connections.
     async fn work_for(&self, time: Duration) {
         let end = Instant::now() + time;
         let caller = async |number| {
@@ -192,7 +192,7 @@ impl Process {
 async fn logins_that_count_against_the_host_become_rare() {
     let process = Process::on(Health::UntrustedCertificate);
     process.work_for(30 * SECOND).await;
-    // At first, each connection tries. Then one does after 1 s, 5 s and 21 s.
+    // Every connection tries once, followed by single retries after 1 s, 5 s and 21 s.
     assert_eq!(process.server.logins.load(SeqCst), 4 + 3);
     // After 85 s and 341 s, and then every five minutes.
     process.work_for(1770 * SECOND).await;
@@ -259,7 +259,7 @@ async fn few_writes_start_while_commits_hang() {
 
 #[tokio::test(start_paused = true)]
 async fn locks_work_on_a_new_primary_although_the_old_one_never_answers_its_commits() {
-    // The failover comes at each point of the longest pause.
+    // Fail over at every point during the longest backoff.
     for seconds in (200..260).step_by(7) {
         let process = Process::on(Health::DiskFull);
         process.work_for(seconds * SECOND).await;

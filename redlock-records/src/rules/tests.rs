@@ -1,4 +1,4 @@
-//! The conformance suite and the simulation test these rules through the nodes of the testkit. The
+//! The conformance suite and the simulation test these rules through the testkit's nodes. The
 //! tests here cover exact values, and which requests change a state.
 
 use redlock_core::{NodeResponse, Refusal, Resource, Ticket};
@@ -10,7 +10,7 @@ const START: u64 = 1_000_000_000_000_000;
 const SECOND: u64 = 1_000_000;
 const A_DAY: u64 = 24 * 3600 * SECOND;
 
-/// Executes a request of this token, this many microseconds after [`START`].
+/// Executes a request for the given token, at an offset in microseconds from [`START`].
 fn send(
     state: &mut State,
     token: &str,

@@ -1,6 +1,6 @@
-//! Several clients in random orders of reads, swaps, late swaps, lost replies and sweeps.
+//! Randomly interleaves several clients' reads, swaps, late swaps, lost replies and sweeps.
 //!
-//! The simulation executes each request of a node in one step, so only this test sees between them.
+//! The simulation executes each request atomically, so only this test covers these interleavings.
 //! Each run depends only on its seed.
 
 use std::{
@@ -77,7 +77,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> History {
         clients.run_until_stalled();
         let mut table = table.borrow_mut();
         let mut network = network.lock().unwrap();
-        // Prefer new messages, so that some stay on their way while other clients finish a lock.
+        // Prefer new messages, so that some stay in flight while other clients finish a lock.
         let mut position = || random.random_range(0..network.len());
         let index = position().max(position()).max(position());
         match random.random_range(0..100) {
@@ -106,7 +106,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> History {
 /// What the clients were promised.
 #[derive(Default)]
 struct History {
-    /// The client that has each resource, and until when its lock is valid.
+    /// Each resource's holder and the end of its validity.
     holders: BTreeMap<Resource, (u32, StoreTime)>,
     last_tokens: BTreeMap<Resource, Fence>,
     grants: u64,
@@ -174,7 +174,8 @@ impl Client {
         }
     }
 
-    /// Sends an acquire or an extension. Returns `None` after an error, or if the answer is too late.
+    /// Sends an acquire or an extension. Returns `None` after an error, or if the answer is too
+    /// late.
     async fn hold(&mut self, request: &Request) -> Option<Vote> {
         let until = self.table.borrow().now.after(TTL);
         let vote = self.call(request).await?;
@@ -198,7 +199,7 @@ impl Client {
     }
 }
 
-/// The messages that are on their way to the store.
+/// Messages in flight to the store.
 type Network = Arc<Mutex<Vec<Message>>>;
 
 struct Message {

@@ -354,6 +354,6 @@ macro_rules! table {
 
 crate::conformance_rules! { { table } {} }
 
-/// An upper bound on the time that any check takes against a working node. The longest makes over 2,000 sequential round trips,
-/// which can take minutes on an overloaded machine.
+/// An upper bound on the time that any check takes against a working node. The longest makes over
+/// 2,000 sequential round trips, which can take minutes on an overloaded machine.
 const TIMEOUT: Duration = Duration::from_secs(300);
