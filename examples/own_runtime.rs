@@ -69,7 +69,7 @@ fn run_timers(new: &Receiver<Timer>) {
     loop {
         let now = Instant::now();
         for (_, wake) in timers.extract_if(.., |(at, wake)| *at <= now || wake.is_canceled()) {
-            // This fails if the sleep was canceled.
+            // This fails if the sleep was cancelled.
             let _ = wake.send(());
         }
         let next = timers.iter().map(|(at, _)| at.duration_since(now)).min();

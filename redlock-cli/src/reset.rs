@@ -1,4 +1,4 @@
-//! The `reset` subcommand, which forcibly removes the keys behind a name shown by `status`.
+//! The `reset` subcommand, which forcibly removes a lock's underlying keys.
 
 use futures::{TryStreamExt, future::try_join_all};
 use redlocks::{

@@ -50,7 +50,7 @@ impl ServerFacts {
             let reason = "the database is read-only: turn off default_transaction_read_only";
             return Err(ClientError::new(FailureKind::Rejected, reason));
         }
-        let untrusted_role = advice_about(&found["untrusted_role"], table);
+        let untrusted_role = untrusted_role_warning(&found["untrusted_role"], table);
         if let Some(advice) = &untrusted_role
             && settings.rejects_untrusted_roles
         {
@@ -87,8 +87,8 @@ impl ServerFacts {
         } else if !self.has_table && self.publishes_new_tables {
             Err(ClientError::misconfigured(format!(
                 "the table {table} is missing, and creating it would add it to a publication, \
-                 stopping replication to subscribers without it: {RUN_THE_SQL}, first on each \
-                 subscriber and then here"
+                 stopping replication to subscribers without it: {INSTALL_HINT}, first on each \
+                 subscriber and then on the publisher"
             )))
         } else if self.may_create {
             Ok(())
@@ -101,7 +101,7 @@ impl ServerFacts {
     }
 }
 
-fn advice_about(role: &Value, table: &Table) -> Option<String> {
+fn untrusted_role_warning(role: &Value, table: &Table) -> Option<String> {
     let name = role["name"].as_str()?;
     let rights = role["rights"].as_str()?;
     Some(format!(
@@ -112,7 +112,7 @@ fn advice_about(role: &Value, table: &Table) -> Option<String> {
 
 pub(crate) fn not_created(table: &Table, reason: &str) -> ClientError {
     ClientError::misconfigured(format!(
-        "the table {table} or its routines are missing, and {reason}: {RUN_THE_SQL}, or choose a \
+        "the table {table} or its routines are missing, and {reason}: {INSTALL_HINT}, or choose a \
          schema that this role owns with {CHOOSE_A_SCHEMA}"
     ))
 }
@@ -122,11 +122,11 @@ pub(crate) fn not_created(table: &Table, reason: &str) -> ClientError {
 pub(crate) fn removed(table: &Table) -> ClientError {
     let reason = format!(
         "the table {table} or its routines have been removed: unless a restore is in progress, \
-         restart the application or {RUN_THE_SQL}"
+         restart the application or {INSTALL_HINT}"
     );
     ClientError::new(FailureKind::Rejected, reason)
 }
 
-pub(crate) const RUN_THE_SQL: &str = "have an administrator run the output of `redlock sql`";
+pub(crate) const INSTALL_HINT: &str = "have an administrator run the output of `redlock sql`";
 
 const CHOOSE_A_SCHEMA: &str = "`?schema=NAME` (for a pool: `PostgresConfig::schema`)";

@@ -11,7 +11,7 @@ use crate::types::{Fence, Moment, NodeResponse, Ttl, Vote};
 ///
 /// An attempt consists of one request to every node, and either produces a [`HeldLock`] or fails.
 /// The caller starts the attempt, sends the requests and reports each response. If the attempt
-/// fails or is canceled, the caller must call [`abort`](Self::abort) and carry out the resulting
+/// fails or is cancelled, the caller must call [`abort`](Self::abort) and carry out the resulting
 /// [`CleanupPlan`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Attempt {
@@ -48,7 +48,7 @@ pub enum AttemptProgress {
     Failed(RoundOutcome),
 }
 
-/// The nodes that need a release after a failed or canceled attempt.
+/// The nodes that need a release after a failed or cancelled attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CleanupPlan {
     /// Nodes that may have this attempt's key. The caller must send them a release immediately.

@@ -48,7 +48,7 @@ impl Parameters {
     /// Builds a `Config` from the parameters that `tokio-postgres` supports.
     pub(super) fn client_config(&self) -> Result<Config, ConfigError> {
         let mut text = String::new();
-        for (name, _) in OF_CLIENT {
+        for (name, _) in CLIENT_PARAMS {
             let value = match (*name, self.get(name)) {
                 ("target_session_attrs", Some("primary")) => "read-write",
                 (_, Some(value)) => value,
@@ -96,7 +96,7 @@ impl Parameters {
                 // Don't echo the name if it could be the tail of an unescaped password.
                 return Err(match query.contains("password=") || query.contains('@') {
                     true => invalid("it has an unknown parameter"),
-                    false => invalid(&format!("the parameter `{name}` is unknown")),
+                    false => invalid(&format!("unknown parameter `{name}`")),
                 });
             }
         }
@@ -195,11 +195,15 @@ fn decode(text: &str) -> Result<String, ConfigError> {
 /// Returns every parameter that has an effect, paired with its environment variable (or `""`).
 fn known() -> impl Iterator<Item = (&'static str, &'static str)> {
     let unsupported = UNSUPPORTED.iter().map(|&(name, key, _)| (name, key));
-    OF_CLIENT.iter().chain(OF_NODE).copied().chain(unsupported)
+    CLIENT_PARAMS
+        .iter()
+        .chain(NODE_PARAMS)
+        .copied()
+        .chain(unsupported)
 }
 
 /// The parameters that are passed to `tokio-postgres`.
-const OF_CLIENT: &[(&str, &str)] = &[
+const CLIENT_PARAMS: &[(&str, &str)] = &[
     ("host", "PGHOST"),
     ("hostaddr", "PGHOSTADDR"),
     ("port", "PGPORT"),
@@ -220,7 +224,7 @@ const OF_CLIENT: &[(&str, &str)] = &[
 ];
 
 /// The parameters that this crate implements.
-const OF_NODE: &[(&str, &str)] = &[
+const NODE_PARAMS: &[(&str, &str)] = &[
     ("passfile", "PGPASSFILE"),
     ("sslmode", "PGSSLMODE"),
     ("sslrootcert", "PGSSLROOTCERT"),

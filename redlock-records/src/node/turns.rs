@@ -49,7 +49,7 @@ impl Turns {
 }
 
 impl Turn {
-    /// Waits for earlier requests to finish. Even a canceled request must do this, because each
+    /// Waits for earlier requests to finish. Even a cancelled request must do this, because each
     /// request only waits for its immediate predecessors.
     pub(super) async fn wait(&mut self) {
         join_all(self.earlier.drain(..)).await;

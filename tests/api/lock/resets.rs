@@ -63,10 +63,8 @@ async fn reset_all_also_removes_a_lock_that_is_being_renewed() {
                 .collect::<Vec<_>>()
                 .await
         };
-        let (results, lost) = futures::join!(
-            resetting,
-            timeout(5 * SECOND, extend_until_lost(&guard))
-        );
+        let (results, lost) =
+            futures::join!(resetting, timeout(5 * SECOND, extend_until_lost(&guard)));
         assert!(
             lost.is_ok(),
             "the lock is still held, {lists:?} {releases:?}"

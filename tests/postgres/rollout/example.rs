@@ -29,7 +29,7 @@ async fn lead_with_both_locks(url: &str, term: Term) -> anyhow::Result<()> {
     }
 }
 
-/// Fails when the connection has ended or gone silent. The advisory lock may then be gone.
+/// Fails if the connection is closed or unresponsive. The advisory lock may then be gone.
 async fn watch(connection: &mut PgConnection) -> anyhow::Result<()> {
     loop {
         sleep(PAUSE).await;

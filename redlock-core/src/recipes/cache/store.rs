@@ -19,7 +19,7 @@ use crate::types::Ttl;
 /// * The cache may evict any value at any time, but never returns a partial value or another key's
 ///   value.
 /// * Keys can be arbitrary strings, and values can be arbitrary bytes.
-/// * The cache remains usable after a call is canceled.
+/// * The cache remains usable after a call is cancelled.
 #[async_trait]
 pub trait Cache: fmt::Debug + Send + Sync + 'static {
     /// Returns the value stored under `key`, if any.

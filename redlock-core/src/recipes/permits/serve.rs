@@ -110,7 +110,7 @@ async fn serve_batch(callers: &Arc<Callers>, first: &Request) -> Result<(), Fail
                     left -= next.size();
                     callers.grant(&next, guards?);
                 }
-                // Canceling an attempt drops its permit from the watch, so rebuild it.
+                // Cancelling an attempt drops its permit from the watch, so rebuild it.
                 () = callers.until_next_differs(&next).fuse() => watch = Watch::all(callers, first),
             }
         }
