@@ -508,7 +508,7 @@ fn invalid_lock_settings_are_usage_errors() {
     let cli = TestCli::start();
     for (args, expected) in [
         (&["--ttl", "0s"][..], "TTL must be at least 1ms"),
-        (&["--ttl", "1000years"], "above"),
+        (&["--ttl", "1000years"], "TTL must be at most"),
         (&["--node-timeout", "0s"], "timeout"),
         (&["--node-timeout", "1000years"], "timeout"),
         (&["--ttl", "1s", "--node-timeout", "1s"], "timeout"),

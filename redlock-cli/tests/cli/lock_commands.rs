@@ -264,7 +264,7 @@ fn invalid_arguments_are_usage_errors() {
         (&["frobnicate"], "frobnicate"),
         (
             &["lock", "a", "10s", "--node", "redis://:hush/hush@h"],
-            "url",
+            "not a valid URL",
         ),
         (
             &[
