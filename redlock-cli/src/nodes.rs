@@ -259,5 +259,6 @@ const MAX_DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 /// authentication and the server checks.
 const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long to wait for slow nodes before exiting, enough to connect within one continent.
+/// How long to wait for slow nodes before exiting. This is long enough to connect to a server on
+/// the same continent.
 pub(crate) const TIME_FOR_SLOW_NODES: Duration = Duration::from_millis(200);

@@ -185,7 +185,10 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
             break;
         }
     }
-    ensure!(from.is_none(), "there are more than {MOST_PAGES} pages.");
+    ensure!(
+        from.is_none(),
+        "the listing did not finish within {MOST_PAGES} pages."
+    );
     let listed = stayed.len();
     let all = MANY / 4;
     ensure!(
@@ -283,7 +286,7 @@ pub(super) async fn list(
         }
     }
     Err(RuleFailure::Violated(format!(
-        "there are more than {MOST_PAGES} pages."
+        "the listing did not finish within {MOST_PAGES} pages."
     )))
 }
 
