@@ -99,7 +99,7 @@ async fn a_plain_url_of_a_cluster_fails_for_every_name(adapter: Adapter) {
     let options = Options::new().user("blind", "secret", ["~*", "&*", "+@all", "-info"]);
     let options = options.user("restricted", "secret", ["~r", "+@all", "-info"]);
     let cluster = Cluster::with(3, &options).unwrap();
-    let right_url = format!("redis-cluster://127.0.0.1:{},", cluster[0].port());
+    let right_url = format!("redis-cluster://127.0.0.1:{} ", cluster[0].port());
     let member = redlock(adapter.open(&cluster[0].url()));
     for number in 0..10 {
         let error = member.lock(format!("r{number}")).await.unwrap_err();
