@@ -61,7 +61,11 @@ pub async fn order_with_lock(redlock: Redlock, pool: PgPool, customer: i64) -> S
     let _guard = match lock.timeout(Duration::from_secs(1)).await {
         Ok(guard) => guard,
         Err(error) if error.is_contended() => return StatusCode::CONFLICT,
-        Err(_) => return StatusCode::SERVICE_UNAVAILABLE,
+        Err(error) if error.is_transient() => return StatusCode::SERVICE_UNAVAILABLE,
+        Err(error) => {
+            eprintln!("failed to acquire the lock: {error}");
+            return StatusCode::INTERNAL_SERVER_ERROR;
+        }
     };
     if let Err(error) = insert_first_order(&pool, customer).await {
         eprintln!("failed to store the order: {error}");
