@@ -5,8 +5,8 @@ use crate::types::{ConfigError, Moment, Ttl};
 
 /// Controls whether a held lock is renewed automatically, and how often.
 ///
-/// By default, the renewal interval is one third of the TTL, so two renewals can fail before the
-/// lock is at risk.
+/// By default, the renewal interval is one third of the TTL, which leaves most of the remaining
+/// two thirds for retries if a renewal fails.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Renewal(RenewalInterval);
 

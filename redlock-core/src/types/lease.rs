@@ -140,7 +140,7 @@ pub enum LossReason {
     Expired,
     /// So many nodes have lost the key that the rest can't form a majority. This can happen when
     /// servers restart without persistence or the lock is force-released.
-    #[display("too few nodes still have its key")]
+    #[display("its key no longer exists on a quorum of nodes")]
     QuorumLost,
     /// The lock reached its [maximum hold time](crate::Lock::max_hold).
     #[display("it reached its maximum hold time")]

@@ -371,7 +371,7 @@ async fn a_loss_is_reported_before_all_nodes_have_answered() {
     assert!(!guard.is_valid());
     assert_eq!(
         lost.to_string(),
-        "lost \"r\": too few nodes still have its key; 0 of 5 nodes extended, 3 needed; \
+        "lost \"r\": its key no longer exists on a quorum of nodes; 0 of 5 nodes extended, 3 needed; \
          held by another client on c; not held on a, b; no response yet from d, e",
     );
     nodes.vacate([2], "r").await;

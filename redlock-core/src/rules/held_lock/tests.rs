@@ -144,7 +144,10 @@ fn a_released_lock_cannot_be_lost_by_a_force_release() {
 fn a_loss_reason_is_a_clause_about_the_lock() {
     for (reason, text) in [
         (LossReason::Expired, "it expired before it was extended"),
-        (LossReason::QuorumLost, "too few nodes still have its key"),
+        (
+            LossReason::QuorumLost,
+            "its key no longer exists on a quorum of nodes",
+        ),
         (LossReason::HeldTooLong, "it reached its maximum hold time"),
     ] {
         assert_eq!(reason.to_string(), text);
