@@ -20,7 +20,10 @@ pub const TABLES: &str = "
     INSERT INTO documents (id, text) VALUES (1, 'empty');
     INSERT INTO accounts VALUES ('savings', 100), ('current', 0);";
 
-/// Updates one row, checking the fencing token in the same statement.
+/// Overwrites one row, checking the fencing token in the same statement.
+///
+/// This is only enough if `text` doesn't depend on an earlier read. For a read-modify-write, store
+/// the token when you read, as the `fencing` example does.
 pub fn write(
     database: &Connection,
     id: i64,

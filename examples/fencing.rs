@@ -4,7 +4,7 @@
 
 use std::error::Error;
 
-use rusqlite::Connection;
+use rusqlite::{Connection, OptionalExtension};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -17,10 +17,19 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     // Fencing tokens increase monotonically, and the row stores the highest one it has seen.
     let guard = redlock.lock("account:7").fenced().await?;
-    let changed = database.execute(
-        "UPDATE accounts SET balance = 90, fence = ?1 WHERE id = 7 AND fence <= ?1",
-        [i64::from(guard.fence())],
-    )?;
+    let fence = i64::from(guard.fence());
+
+    // Store the token while reading. With a plain `SELECT`, an earlier holder could still write
+    // between this read and the write below, and its update would be lost.
+    let claim = "UPDATE accounts SET fence = ?1 WHERE id = 7 AND fence <= ?1 RETURNING balance";
+    let balance: i64 = database
+        .query_row(claim, [fence], |row| row.get(0))
+        .optional()?
+        .ok_or("payment rejected: the account is missing, or has a higher fencing token")?;
+
+    // Only write if no later holder has claimed the row since.
+    let write = "UPDATE accounts SET balance = ?1 WHERE id = 7 AND fence = ?2";
+    let changed = database.execute(write, [balance - 10, fence])?;
     // A stale token will never be accepted again. To retry, release and reacquire the lock.
     guard.release().await;
     if changed == 0 {

@@ -10,7 +10,8 @@ use crate::adapter::{ClientError, Command, Value};
 ///
 /// After acquiring or extending a lock, the node sends `WAIT` or `WAITAOF` on the same connection.
 /// **This blocks the connection until the server replies**, delaying all other locks on the node.
-/// If the grant isn't confirmed in time, the request fails and the lock is released.
+/// If the grant isn't confirmed in time, the request fails and the lock is released. While fewer
+/// replicas are online than you require, the node can't grant or renew any lock.
 ///
 /// This reduces the risk of losing a lock in a failover but doesn't eliminate it, since a replica
 /// that never received the lock may still be promoted.
