@@ -6,10 +6,6 @@ use std::{
     time::Duration,
 };
 
-use metrics_util::{
-    MetricKind as Kind,
-    debugging::{DebugValue, DebuggingRecorder},
-};
 use redlock_testkit::{MemoryNode, NodeExt};
 use redlocks::{
     Redlock,
@@ -85,39 +81,52 @@ struct Recorded {
     series: BTreeMap<Vec<String>, f64>,
 }
 
-fn recorded(observer: impl FnOnce() -> MetricsObserver) -> BTreeMap<String, Recorded> {
-    let recorder = DebuggingRecorder::new();
-    let snapshotter = recorder.snapshotter();
-    metrics::with_local_recorder(&recorder, || run_scenario(Arc::new(observer())));
-    let mut recorded = BTreeMap::<String, Recorded>::new();
-    for (key, unit, description, value) in snapshotter.snapshot().into_vec() {
-        let entry = recorded.entry(key.key().name().to_owned()).or_default();
-        let (kind, sum) = match (key.kind(), value) {
-            (Kind::Counter, DebugValue::Counter(count)) => ("counter", count as f64),
-            (Kind::Gauge, DebugValue::Gauge(value)) => ("gauge", value.into_inner()),
-            (Kind::Histogram, DebugValue::Histogram(values)) => (
-                "histogram",
-                values.iter().map(|value| value.into_inner()).sum(),
-            ),
-            other => panic!("{other:?}"),
-        };
-        entry.kinds.insert(kind.to_owned());
-        entry
-            .units
-            .extend(unit.map(|unit| unit.as_str().to_owned()));
-        entry
-            .descriptions
-            .extend(description.map(|text| text.to_string()));
-        let (names, values) = key
-            .key()
-            .labels()
-            .map(|label| (label.key().to_owned(), label.value().to_owned()))
-            .unzip();
-        entry.labels.insert(names);
-        entry.series.insert(values, sum);
-    }
-    recorded
+/// Defines a function that runs the scenario with a recorder for one version of `metrics`.
+macro_rules! define_recorded {
+    ($name:ident, $metrics:ident, $util:ident) => {
+        fn $name(observer: impl FnOnce() -> MetricsObserver) -> BTreeMap<String, Recorded> {
+            use $util::{
+                MetricKind as Kind,
+                debugging::{DebugValue, DebuggingRecorder},
+            };
+
+            let recorder = DebuggingRecorder::new();
+            let snapshotter = recorder.snapshotter();
+            $metrics::with_local_recorder(&recorder, || run_scenario(Arc::new(observer())));
+            let mut recorded = BTreeMap::<String, Recorded>::new();
+            for (key, unit, description, value) in snapshotter.snapshot().into_vec() {
+                let entry = recorded.entry(key.key().name().to_owned()).or_default();
+                let (kind, sum) = match (key.kind(), value) {
+                    (Kind::Counter, DebugValue::Counter(count)) => ("counter", count as f64),
+                    (Kind::Gauge, DebugValue::Gauge(value)) => ("gauge", value.into_inner()),
+                    (Kind::Histogram, DebugValue::Histogram(values)) => (
+                        "histogram",
+                        values.iter().map(|value| value.into_inner()).sum(),
+                    ),
+                    other => panic!("{other:?}"),
+                };
+                entry.kinds.insert(kind.to_owned());
+                entry
+                    .units
+                    .extend(unit.map(|unit| unit.as_str().to_owned()));
+                entry
+                    .descriptions
+                    .extend(description.map(|text| text.to_string()));
+                let (names, values) = key
+                    .key()
+                    .labels()
+                    .map(|label| (label.key().to_owned(), label.value().to_owned()))
+                    .unzip();
+                entry.labels.insert(names);
+                entry.series.insert(values, sum);
+            }
+            recorded
+        }
+    };
 }
+
+define_recorded!(recorded, metrics, metrics_util);
+define_recorded!(recorded_by_0_24, metrics_0_24, metrics_util_0_20);
 
 fn check(
     recorded: &BTreeMap<String, Recorded>,
@@ -150,8 +159,16 @@ fn check(
 
 #[test]
 fn the_table_lists_the_recorded_metrics() {
-    let recorded = recorded(MetricsObserver::new);
-    check(&recorded, |_| Vec::new());
+    check_default_metrics(&recorded(MetricsObserver::new));
+}
+
+#[test]
+fn metrics_0_24_recorder_receives_every_metric() {
+    check_default_metrics(&recorded_by_0_24(MetricsObserver::new));
+}
+
+fn check_default_metrics(recorded: &BTreeMap<String, Recorded>) {
+    check(recorded, |_| Vec::new());
     let sum = |name: &str, labels: &[&str]| {
         let labels: Vec<_> = labels.iter().map(|&label| label.to_owned()).collect();
         let series = &recorded[name].series;
