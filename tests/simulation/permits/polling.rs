@@ -40,6 +40,35 @@ fn a_waiter_reads_all_permits_with_one_request_also_after_a_stall() {
 }
 
 #[test]
+fn idle_waiter_backs_off_while_holders_renew_their_permits() {
+    let reads = [true, false].map(|is_reader| {
+        let acquire = async |redlock: Redlock| {
+            if is_reader {
+                redlock.rw_lock("r").read().await
+            } else {
+                redlock.semaphore("s", 32).acquire().await
+            }
+        };
+        let fleet = Fleet::new(1, MS);
+        // With staggered renewals, the permit that expires first keeps changing, which looks like a
+        // lock that keeps changing hands.
+        let _permits = [(); 32].map(|()| {
+            fleet.sim.advance(300 * MS);
+            fleet.sim.block_on(acquire(fleet.process())).unwrap()
+        });
+        let (redlock, reads) = counting(&fleet);
+        let mut waiter = Box::pin(acquire(redlock));
+        fleet.poll_for(5 * SECOND, &mut waiter);
+        reads.take();
+        fleet.poll_for(10 * SECOND, &mut waiter);
+        reads.len()
+    });
+    // The retry policy's delay is between half a second and a second.
+    let backs_off = reads.iter().all(|count| (9..=21).contains(count));
+    assert!(backs_off, "{reads:?} reads in ten seconds");
+}
+
+#[test]
 fn any_released_permit_is_taken_within_one_pause() {
     let mut times = Vec::new();
     for seed in 0..40 {

@@ -167,6 +167,53 @@ fn a_fleet_that_polls_keeps_most_of_the_rate_of_a_race() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn newcomers_do_not_starve_polling_waiters_without_a_queue() {
+    let fleet = Fleet::new(1, MS / 10);
+    let end = fleet.sim.now().after(300 * SECOND);
+    let client = async |_| {
+        let redlock = fleet.polling().without_queue().build().unwrap();
+        let mut longest_wait = Duration::ZERO;
+        while fleet.sim.now() < end {
+            let start = fleet.sim.now();
+            let guard = redlock.lock("r").await.unwrap();
+            longest_wait = longest_wait.max(fleet.sim.now().since(start));
+            fleet.sim.sleep(200 * MS).await;
+            guard.release().await;
+            // Return as a newcomer while the next client holds the lock.
+            let delay = fleet.sim.random().between(10 * MS, 100 * MS);
+            fleet.sim.sleep(delay).await;
+        }
+        longest_wait
+    };
+    let waits = fleet.sim.block_on(join_all((0..8).map(client)));
+    let longest = waits.into_iter().max().unwrap();
+    assert!(longest < 30 * SECOND, "a waiter starved for {longest:?}");
+}
+
+#[test]
+fn polling_waiter_without_a_queue_backs_off_once_the_lock_stops_changing_hands() {
+    let fleet = Fleet::new(1, MS / 10);
+    let holder = fleet.process();
+    let first = fleet.acquire(holder.lock("r"));
+    let redlock = fleet.polling().without_queue().build().unwrap();
+    let mut waiter = redlock.lock("r").into_future();
+    fleet.poll_for(2 * SECOND, &mut waiter);
+    drop(first);
+    let _second = fleet.acquire(holder.lock("r"));
+    let mut attempts_in = |time| {
+        fleet.nodes()[0].reset_calls();
+        fleet.poll_for(time, &mut waiter);
+        fleet.nodes()[0].calls().acquire
+    };
+    // The retry policy alone makes one or two attempts per second.
+    let racing = attempts_in(3 * SECOND);
+    assert!(racing > 7, "{racing} attempts after the handoff");
+    let idle = attempts_in(10 * SECOND);
+    assert!(idle <= 21, "{idle} attempts behind the same holder");
+}
+
+#[test]
 fn a_follower_that_polls_keeps_to_its_retry_policy() {
     let fleet = Fleet::new(1, MS);
     let _guard = fleet.acquire(fleet.process().lock("r"));
