@@ -243,6 +243,42 @@ async fn take_turns(url: &str) {
 }
 
 #[tokio::test]
+async fn authentication_failures_through_pgbouncer_are_permanent() {
+    let server = Postgres::start().unwrap();
+    let roles = "SET password_encryption = 'scram-sha-256';
+        CREATE ROLE with_scram LOGIN PASSWORD 'right';
+        SET password_encryption = 'md5';
+        CREATE ROLE with_md5 LOGIN PASSWORD 'right' IN ROLE postgres";
+    server.sql(roles).unwrap();
+    let pooler = PgBouncer::start_with_authentication(&server).unwrap();
+    let port = pooler.port();
+    let try_lock = async |credentials: &str| {
+        let url = format!("postgres://{credentials}@127.0.0.1:{port}/postgres");
+        redlock(&url).lock("r").try_acquire().await
+    };
+    assert!(try_lock("with_md5:right").await.unwrap().is_some());
+    let mut errors = vec![
+        try_lock("with_scram:wrong").await.unwrap_err(),
+        try_lock("with_md5:wrong").await.unwrap_err(),
+        try_lock("unknown:right").await.unwrap_err(),
+    ];
+    errors.retain(redlocks::Error::is_transient);
+    assert!(errors.is_empty(), "reported as transient: {errors:#?}");
+}
+
+#[tokio::test]
+async fn rejection_during_pgbouncer_maintenance_is_transient() {
+    let server = Postgres::start().unwrap();
+    let pooler = PgBouncer::start(&server).unwrap();
+    pooler.disable().unwrap();
+    let lock = redlock(&pooler.url()).lock("r");
+    let error = lock.try_acquire().await.unwrap_err();
+    // This rejection has the same SQLSTATE as a wrong password.
+    assert!(error.to_string().contains("rejected"), "{error}");
+    assert!(error.is_transient(), "{error}");
+}
+
+#[tokio::test]
 async fn waiters_poll_behind_pgbouncer() {
     let server = Postgres::start().unwrap();
     let pooler = PgBouncer::start(&server).unwrap();

@@ -11,8 +11,6 @@ use crate::server::{
 };
 
 /// PgBouncer in transaction mode. It ends when this is dropped, even by a panic.
-///
-/// It accepts any role and password, and logs in as the administrator.
 #[derive(Debug)]
 pub struct PgBouncer {
     process: Child,
@@ -22,13 +20,28 @@ pub struct PgBouncer {
 
 impl PgBouncer {
     /// Starts the pooler, and waits until it accepts connections.
+    ///
+    /// It accepts any role and password, and logs in as the administrator.
     pub fn start(server: &Postgres) -> Result<Self, ServerError> {
+        Self::start_with(server, &format!("user={ADMIN}"), "any")
+    }
+
+    /// Starts a pooler that checks each client's credentials against the server's roles.
+    pub fn start_with_authentication(server: &Postgres) -> Result<Self, ServerError> {
+        Self::start_with(server, &format!("auth_user={ADMIN}"), "md5")
+    }
+
+    fn start_with(
+        server: &Postgres,
+        user_option: &str,
+        auth_type: &str,
+    ) -> Result<Self, ServerError> {
         let dir = TempDir::new()?;
         programs::hand_over(dir.path())?;
         let port = port::free().ok_or_else(port::none_free)?;
         let settings = format!(
-            "[databases]\npostgres = host=127.0.0.1 port={} user={ADMIN}\n\
-             [pgbouncer]\nlisten_port = {}\n{SETTINGS}",
+            "[databases]\npostgres = host=127.0.0.1 port={} {user_option}\n\
+             [pgbouncer]\nlisten_port = {}\nauth_type = {auth_type}\n{SETTINGS}",
             server.port(),
             port.number
         );
@@ -62,6 +75,11 @@ impl PgBouncer {
         Proxy::in_front_of(self.port(), |port| url(ADMIN, port))
     }
 
+    /// Rejects new client connections, as an operator would during maintenance.
+    pub fn disable(&self) -> Result<(), ServerError> {
+        programs::psql("127.0.0.1", self.port(), "pgbouncer", "DISABLE postgres").map(drop)
+    }
+
     /// The number of client connections.
     pub fn connections(&self) -> Result<usize, ServerError> {
         let rows = programs::psql("127.0.0.1", self.port(), "pgbouncer", "SHOW CLIENTS")?;
@@ -82,7 +100,7 @@ impl Drop for PgBouncer {
 const SETTINGS: &str = "\
 listen_addr = 127.0.0.1
 unix_socket_dir =
-auth_type = any
+admin_users = postgres
 pool_mode = transaction
 server_round_robin = 1
 server_login_retry = 0
