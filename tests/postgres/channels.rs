@@ -144,6 +144,25 @@ async fn a_failed_listen_causes_a_warning_with_the_cause() {
     }
 }
 
+#[tokio::test]
+async fn internal_error_while_the_listener_connects_is_transient() {
+    let server = Postgres::start().unwrap();
+    // Overload a function that the listener calls to identify the database, before any `LISTEN`.
+    let sabotage = "CREATE FUNCTION pg_catalog.concat(bigint, name) RETURNS text
+        LANGUAGE plpgsql AS $$ BEGIN
+            IF current_setting('application_name') LIKE '%listener%' THEN
+                RAISE internal_error USING MESSAGE = 'try again later';
+            END IF;
+            RETURN $1::text || $2::text;
+        END $$";
+    server.sql(sabotage).unwrap();
+
+    let node = open(&server.url());
+    let error = node.subscribe_to(&resource("r"), None).await.err().unwrap();
+    assert!(error.to_string().contains("try again later"), "{error}");
+    assert!(!error.kind().is_permanent(), "{error}");
+}
+
 /// Forwards the text of each [`Warning::NoNotifications`].
 #[derive(Debug)]
 struct NotificationWarnings(UnboundedSender<String>);
