@@ -22,13 +22,15 @@ use redlock_core::{
 };
 use redlock_redis::{ClientError, Durability, ServerCache, ServerError, ServerUrl, Value};
 
-use self::server::{Answer, FakeNode, fake_node};
+use self::server::{Answer, FakeNode, fake_node, with_request_id};
 
 const SECOND: Duration = Duration::from_secs(1);
 const SECRET: &str = "0123456789abcdef0123456789abcdeffedcba98";
 
 /// The first byte selects a call. The rest are replies in RESP: the first for `INFO`, and then one
 /// for each other command.
+///
+/// Script replies get the correct request ID unless the first byte is uppercase.
 ///
 /// In an error, `@` stands for the token of the command.
 pub fn replies(input: &[u8]) {
@@ -43,6 +45,7 @@ pub fn replies(input: &[u8]) {
     let replies: Vec<_> = iter::from_fn(|| parser.parse_value(&mut rest).ok()).collect();
     let mut replies = replies.into_iter();
     let info = replies.next();
+    let is_mismatched = call.is_ascii_uppercase();
     let node = fake_node(Vec::new(), move |command| {
         let reply = if command.name() == "INFO" {
             info.clone()
@@ -53,7 +56,12 @@ pub fn replies(input: &[u8]) {
             .arguments()
             .any(|argument| argument == SECRET.as_bytes());
         let reply = reply.ok_or_else(|| ClientError::closed("no more replies"))?;
-        answer(reply, if has_token { SECRET } else { "" })
+        let reply = answer(reply, if has_token { SECRET } else { "" })?;
+        Ok(if is_mismatched {
+            reply
+        } else {
+            with_request_id(command, reply)
+        })
     });
     let name = Resource::new("r").unwrap();
     let ttl = Ttl::new(SECOND).unwrap();
@@ -62,7 +70,7 @@ pub fn replies(input: &[u8]) {
     let acquire = Operation::Acquire { ttl, fence: None };
     run(async {
         let redlock = redlock(node.clone());
-        match call {
+        match call.to_ascii_lowercase() {
             b'a' => check_error(node.call(&request(acquire)).await),
             b'd' => {
                 let node = node.durable(Durability::written(1, SECOND)).unwrap();
@@ -98,8 +106,8 @@ pub fn notifications(input: &[u8]) {
         }
         let holder = Value::Bytes(SECRET.into());
         let [none, remaining] = [0, 60_000].map(Value::Int);
-        // `inspect.lua` gets its digest, one key and a queue. `acquire.lua` gets more.
-        Ok(Value::Array(if command.arguments().len() == 4 {
+        // `inspect.lua` gets its digest, one key, a request ID and a queue. `acquire.lua` gets more.
+        let result = if command.arguments().len() == 5 {
             vec![Value::Array(vec![none, holder, remaining])]
         } else {
             vec![
@@ -110,7 +118,8 @@ pub fn notifications(input: &[u8]) {
                 none.clone(),
                 none,
             ]
-        }))
+        };
+        Ok(with_request_id(command, Value::Array(result)))
     });
     run(async { assert!(redlock(node).lock("r").await.unwrap_err().is_contended()) });
     let attempts = attempts.load(Ordering::Relaxed);
@@ -153,7 +162,10 @@ pub fn leases(input: &[u8]) {
     let is_usable =
         lease.earlier_loss().is_none() && lease.fence().is_none_or(|it| it.get() < 1 << 52);
     run(async {
-        let redlock = redlock(fake_node(Vec::new(), |_| Ok(Value::ok())));
+        let node = fake_node(Vec::new(), |command| {
+            Ok(with_request_id(command, Value::ok()))
+        });
+        let redlock = redlock(node);
         if let Ok(guard) = redlock.adopt(&lease).await {
             assert!(
                 is_usable && guard.remaining() <= 24 * 3600 * SECOND,
@@ -177,7 +189,9 @@ pub fn cursors(input: &[u8]) {
         .filter(|line| !line.is_empty())
         .map(Cursor::new);
     let page = Value::Array(lines.map(Value::Bytes).collect());
-    let node = fake_node(Vec::new(), move |_| Ok(page.clone()));
+    let node = fake_node(Vec::new(), move |command| {
+        Ok(with_request_id(command, page.clone()))
+    });
     run(async {
         for _ in 0..2 {
             match node.list("", cursor.as_ref()).await {

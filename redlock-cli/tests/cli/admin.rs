@@ -234,13 +234,16 @@ fn list_ends_if_a_server_sends_locks_forever() {
         if !command.starts_with("EVALSHA") || command.contains("REDLOCKS:CHECK") {
             return Some("+OK\r\n".to_owned());
         }
+        // These scripts have no keys, so the request ID follows the digest and a zero.
+        let id = command.split(' ').nth(3).unwrap();
+        let echo = format!("*2\r\n+{id}\r\n");
         if command.contains("REDLOCKS:QUEUE") {
-            return Some("*1\r\n:0\r\n".to_owned());
+            return Some(format!("{echo}*1\r\n:0\r\n"));
         }
         let cursor = CURSOR.fetch_add(1, Ordering::Relaxed);
         let name = "r".repeat(900_000);
         Some(format!(
-            "*4\r\n$7\r\n{cursor}\r\n$900000\r\n{name}\r\n$1\r\nt\r\n:5\r\n"
+            "{echo}*4\r\n$7\r\n{cursor}\r\n$900000\r\n{name}\r\n$1\r\nt\r\n:5\r\n"
         ))
     });
     let listed = redlock(&["list", "--foreign", "--node", &server.url()])

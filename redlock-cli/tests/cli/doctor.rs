@@ -498,8 +498,8 @@ fn the_test_lock_is_released_even_if_the_answer_is_lost() {
     let release: Vec<_> = requests[1].split(' ').collect();
     assert_eq!(
         (release[0], release.len()),
-        ("EVALSHA", 5),
-        "script, key and token: {release:?}"
+        ("EVALSHA", 6),
+        "script, key, request ID and token: {release:?}"
     );
 }
 

@@ -1,8 +1,5 @@
 -- Returns one entry per key: nil if the key is free, or else the highest ticket number in its
 -- queue, a prefix of its value, and its remaining TTL in milliseconds.
---
--- The value must not come first, because fred mistakes an array that starts with 'message' or
--- 'subscribe' for a pub/sub message.
 local queue_names = ARGV -- optional; without a queue, the number is 0
 
 local read_key = require('read_key')

@@ -98,7 +98,7 @@ async fn an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error(adapter: Ad
         "*2\r\n$11\r\nQUARANTINED\r\n:0\r\n",
     ] {
         let (fake, node) = connect(adapter, &server).await;
-        fake.answer("EVALSHA", Answer::Bytes(reply.as_bytes()));
+        fake.answer("EVALSHA", Answer::ScriptResult(reply.as_bytes()));
         let vote = node
             .acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
             .await;

@@ -206,7 +206,7 @@ async fn a_listing_ends_even_if_the_server_never_reports_the_end(adapter: Adapte
     let fake = FakeServer::start(&server).unwrap();
     let node = adapter.open(&fake.url());
     node.inspect(&resource("r")).await.unwrap();
-    fake.answer("EVALSHA", Answer::Bytes(b"*1\r\n$1\r\n5\r\n"));
+    fake.answer("EVALSHA", Answer::ScriptResult(b"*1\r\n$1\r\n5\r\n"));
     let page = node.list("", None).await.unwrap();
     let error = node.list("", page.next.as_ref()).await.unwrap_err();
     assert!(

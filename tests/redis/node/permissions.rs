@@ -4,7 +4,10 @@ use redlock_core::{FailureKind, LockNode, Redlock, RestartPolicy};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{Adapter, adapter::PATIENCE, each_adapter, server::Server};
 
-use crate::helpers::{HOUR, resource, token, ttl, until};
+use crate::{
+    connections::kind::{Kind, Timeouts},
+    helpers::{HOUR, resource, token, ttl, until},
+};
 
 /// Creates this user from the documentation, and returns its URL.
 fn documented_user(server: &Server, user: &str) -> String {
@@ -32,20 +35,38 @@ fn redlock(node: impl LockNode, prefix: &str) -> Redlock {
 
 each_adapter!(the_documented_users_can_use_all_of_their_locks);
 async fn the_documented_users_can_use_all_of_their_locks(adapter: Adapter) {
+    assert_documented_users_can_lock(async |url| adapter.open(url)).await;
+}
+
+#[tokio::test]
+async fn the_documented_users_can_lock_on_a_borrowed_connection() {
+    assert_documented_users_can_lock(async |url| {
+        let node = Kind::ConnectionManager.open(url, Timeouts::Long, RestartPolicy::Trust);
+        node.await.unwrap()
+    })
+    .await;
+}
+
+async fn assert_documented_users_can_lock<N: LockNode>(open: impl AsyncFn(&str) -> N) {
     for (user, prefix) in [("locks", "any:"), ("app", "app:"), ("tagged", "{app}:")] {
         // Braces change the names of counters and channels.
         for name in ["r", "{shop}:r", "r}"] {
-            use_locks(adapter, user, prefix, name).await;
+            use_locks(&open, user, prefix, name).await;
         }
     }
 }
 
-async fn use_locks(adapter: Adapter, user: &str, prefix: &str, name: &str) {
+async fn use_locks<N: LockNode>(
+    open: impl AsyncFn(&str) -> N,
+    user: &str,
+    prefix: &str,
+    name: &str,
+) {
     let server = Server::start().unwrap();
     let url = documented_user(&server, user);
     let clients = [
-        redlock(adapter.open(&url), prefix),
-        redlock(adapter.open(&url), prefix),
+        redlock(open(&url).await, prefix),
+        redlock(open(&url).await, prefix),
     ];
     clients[0].check().await.unwrap();
     let holder = clients[0].lock(name).fenced().await.unwrap();

@@ -63,11 +63,20 @@ impl Connection for FakeClient {
     async fn send(&self, command: &Command<'_>) -> Answer {
         let loads_script = command.name() == "SCRIPT" || command.routing_key() == "redlocks:check";
         if loads_script {
-            Ok(Value::Nil)
-        } else {
-            self.answer.lock().unwrap()(command)
+            return Ok(Value::Nil);
         }
+        self.answer.lock().unwrap()(command)
     }
+}
+
+/// Adds the request ID to a script's result, as the server does. Other replies are unchanged.
+pub(super) fn with_request_id(command: &Command<'_>, result: Value) -> Value {
+    if !command.name().starts_with("EVAL") {
+        return result;
+    }
+    let arguments: Vec<_> = command.arguments().collect();
+    let keys: usize = str::from_utf8(arguments[1]).unwrap().parse().unwrap();
+    Value::Array(vec![Value::Bytes(arguments[2 + keys].to_vec()), result])
 }
 
 struct FakeSubscriber {

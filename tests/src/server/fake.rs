@@ -37,6 +37,8 @@ pub struct FakeServer {
 pub enum Answer {
     /// These bytes.
     Bytes(&'static [u8]),
+    /// A script's reply, consisting of the command's request ID and this RESP-encoded result.
+    ScriptResult(&'static [u8]),
     /// An error that repeats the arguments of the command in quotes, as Redis does for an unknown
     /// command.
     QuotedArguments,
@@ -51,6 +53,12 @@ impl Answer {
     fn send(self, words: &[String], mut client: &TcpStream) -> io::Result<()> {
         match self {
             Self::Bytes(bytes) => client.write_all(bytes)?,
+            Self::ScriptResult(result) => {
+                let keys: usize = words[2].parse().map_err(io::Error::other)?;
+                let id = &words[3 + keys];
+                write!(client, "*2\r\n${}\r\n{id}\r\n", id.len())?;
+                client.write_all(result)?;
+            }
             Self::QuotedArguments => {
                 let arguments = words[1..].join("' '").replace(['\r', '\n'], " ");
                 let command = &words[0];

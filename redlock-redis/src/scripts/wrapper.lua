@@ -1,0 +1,16 @@
+-- Wraps every script; `script.rs` substitutes the body for the uppercase placeholder.
+--
+-- The first argument is a request ID, which the body doesn't see. Returns that ID and the body's
+-- result, so that the client can verify that the reply is its own.
+local request_id = table.remove(ARGV, 1)
+
+-- Errors are caught and returned, because older servers hide the code of an uncaught error.
+local succeeded, result = pcall(function()
+SCRIPT
+end)
+-- Depending on the server, an error is either a table or a string.
+local err = type(result) == 'table' and result.err
+if err or not succeeded then
+  return {err = err or tostring(result)}
+end
+return {request_id, result or false} -- nil would end the array

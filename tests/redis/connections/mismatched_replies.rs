@@ -1,0 +1,302 @@
+//! Verifies that a node never acts on another command's reply, using real servers and connections
+//! shared with an application. An independent client holds each lock, so any grant is a false one.
+
+use std::{
+    fmt::{Debug, Display},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures::future::join_all;
+use redis::{ProtocolVersion, aio::ConnectionLike, cluster::ClusterClient};
+use redlock_core::{Cache, Delivery, Fence, LockNode, Vote};
+use redlock_redis::PythonLockNode;
+use redlock_testkit::NodeExt;
+use redlocks::{
+    Redlock,
+    adapter::{ClientError, Command, Connection, Node, ServerCache, Value},
+    redis_rs::RedisNode,
+};
+use redlocks_examples::other_client::Managed;
+use redlocks_tests::{
+    adapter::{PATIENCE, clients::redis_client, cluster_url, patient},
+    patient::{MS, builder, wait_until},
+    server::{Cluster, Server},
+};
+use tokio::{task::JoinSet, time::sleep};
+
+use crate::helpers::{HOUR, resource, token, ttl};
+
+#[tokio::test]
+async fn skipped_reply_on_connection_manager_grants_nothing() {
+    let server = Server::start().unwrap();
+    let config = redis::aio::ConnectionManagerConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
+    let client = redis_client(&server);
+    let manager = client.get_connection_manager_with_config(config);
+    let manager = manager.await.unwrap();
+    let node = patient(RedisNode::new(manager.clone()).unwrap());
+    assert_skipped_reply_grants_nothing(&server, node, move |name, args| {
+        let mut manager = manager.clone();
+        async move { drop(redis::cmd(name).arg(&args).exec_async(&mut manager).await) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn skipped_reply_on_custom_adapter_grants_nothing() {
+    let server = Server::start().unwrap();
+    let connection = custom_adapter(&server).await;
+    let node = patient(Node::new(connection.clone()).unwrap());
+    assert_skipped_reply_grants_nothing(&server, node, move |name, [first, second]| {
+        let connection = connection.clone();
+        let command = Command::new(name).arg(first).arg(second);
+        async move { drop(connection.send(&command).await) }
+    })
+    .await;
+}
+
+/// After a reconnect, `redis` 1.8 resubscribes to all channels with one command. It expects one
+/// confirmation, and delivers the others to whichever commands come next.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "cluster"]
+async fn resubscribing_cluster_connection_neither_grants_nor_renews() {
+    const NAME: &str = "{shop}:payout";
+    let cluster = Cluster::start().unwrap();
+    let master = &cluster[cluster.owner(cluster.slot(NAME).unwrap()).unwrap()];
+    let holder = independent_client(&cluster_url(cluster.urls()));
+    let guard = holder.lock(NAME).await.unwrap();
+
+    let client = ClusterClient::builder(cluster.urls())
+        .use_protocol(ProtocolVersion::RESP3)
+        .push_sender(|_| Ok::<(), ()>(()))
+        .connection_timeout(PATIENCE)
+        .min_retry_wait(1)
+        .max_retry_wait(10);
+    let client = client.build().unwrap();
+    let mut connection = client.get_async_connection().await.unwrap();
+    for channel in ["{shop}:news", "{shop}:alerts"] {
+        connection.subscribe(channel).await.unwrap();
+    }
+    let node = patient(RedisNode::new(connection.clone()).unwrap());
+    node.check().await.unwrap();
+    let mut application = JoinSet::new();
+    for _ in 0..8 {
+        application.spawn(keep_writing(connection.clone()));
+    }
+
+    let name = resource(NAME);
+    let mine = token("mine");
+    let assert_never_granted = async || {
+        for _ in 0..5 {
+            let acquire = node.acquire(&name, &mine, ttl(HOUR));
+            let extend = node.extend(&name, &mine, ttl(HOUR));
+            let votes = <[_; 2]>::from(tokio::join!(acquire, extend));
+            let is_granted = |vote| matches!(vote, &Ok(Vote::Granted { .. }));
+            assert!(!votes.iter().any(is_granted), "{votes:?}");
+        }
+    };
+    for _ in 0..200 {
+        let disconnect = ["CLIENT", "KILL", "TYPE", "pubsub"];
+        wait_until("the application has resubscribed", async || {
+            master.cmd::<u64>(&disconnect).unwrap() > 0
+        })
+        .await;
+        join_all((0..4).map(|_| assert_never_granted())).await;
+    }
+    assert!(guard.release().await.is_released());
+}
+
+/// Echoing the lock's token wouldn't prevent this, because both renewals have the same token.
+#[tokio::test]
+async fn earlier_renewal_reply_neither_prolongs_nor_transfers_a_lock() {
+    let server = Server::start().unwrap();
+    let (connection, node) = Replaying::connect(&server).await;
+    let redlock = builder().node(node).build().unwrap();
+    let hour = Duration::from_millis(HOUR);
+    let guard = redlock.lock("payout").await.unwrap();
+    guard.extend(hour).await.unwrap();
+
+    let holder = independent_client(&server.url());
+    server.cmd::<()>(&["DEL", "payout"]).unwrap();
+    let _held = holder.lock("payout").await.unwrap();
+
+    connection.replay_last_reply();
+    assert_mismatch(guard.extend(2 * hour).await);
+    assert!(guard.remaining() <= hour);
+    assert_mismatch(redlock.adopt(&guard.lease()).await);
+}
+
+#[tokio::test]
+async fn earlier_grant_neither_restores_a_key_nor_confirms_a_fence() {
+    let server = Server::start().unwrap();
+    let (connection, node) = Replaying::connect(&server).await;
+    let name = resource("payout");
+    let mine = token("mine");
+    let acquire = || node.acquire_fenced(&name, &mine, ttl(HOUR), Fence::default());
+    assert!(matches!(acquire().await, Ok(Vote::Granted { .. })));
+
+    let holder = independent_client(&server.url());
+    server.cmd::<()>(&["DEL", "payout"]).unwrap();
+    let _held = holder.lock("payout").await.unwrap();
+
+    connection.replay_last_reply();
+    assert_mismatch(acquire().await);
+    assert_mismatch(node.raise_fence(&name, &mine, Fence::new(1)).await);
+}
+
+#[tokio::test]
+async fn python_lock_node_rejects_grant_for_another_lock() {
+    let server = Server::start().unwrap();
+    server.cmd::<()>(&["SET", "lock:payout", "python"]).unwrap();
+    let (connection, node) = Replaying::connect(&server).await;
+    let node = PythonLockNode::from(node);
+    let mine = token("mine");
+    let vote = node.acquire(resource("free"), &mine, ttl(HOUR)).await;
+    assert_eq!(vote.unwrap(), Vote::granted());
+
+    connection.replay_last_reply();
+    assert_mismatch(node.acquire(resource("payout"), &mine, ttl(HOUR)).await);
+    assert_mismatch(node.extend(resource("payout"), &mine, ttl(HOUR)).await);
+}
+
+#[tokio::test]
+async fn status_of_another_key_does_not_hide_a_job_mark() {
+    let server = Server::start().unwrap();
+    let job = |redlock: &Redlock| redlock.once("invoices", "monday", PATIENCE);
+    let other_host = independent_client(&server.url());
+    let (_guard, mark) = job(&other_host).acquire().await.unwrap().unwrap();
+    mark.set().await.unwrap();
+
+    let (connection, node) = Replaying::connect(&server).await;
+    let redlock = builder().node(node).build().unwrap();
+    assert!(!redlock.is_locked("free").await.unwrap());
+    connection.replay_last_reply();
+    assert_mismatch(job(&redlock).is_done().await);
+}
+
+#[tokio::test]
+async fn cache_rejects_value_of_another_key() {
+    let server = Server::start().unwrap();
+    let (connection, node) = Replaying::connect(&server).await;
+    let cache = ServerCache::on(node);
+    cache.write("ann", b"100", ttl(HOUR)).await.unwrap();
+    assert_eq!(cache.read("ann").await.unwrap().unwrap(), b"100");
+
+    connection.replay_last_reply();
+    assert_mismatch(cache.read("bob").await);
+}
+
+#[tokio::test]
+async fn mismatched_refusal_is_transient_and_requires_a_release() {
+    let server = Server::start().unwrap();
+    let holder = independent_client(&server.url());
+    let _held = holder.lock("payout").await.unwrap();
+    let (connection, node) = Replaying::connect(&server).await;
+    let mine = token("mine");
+    let acquire = |name| node.acquire(resource(name), &mine, ttl(HOUR));
+    assert!(matches!(acquire("payout").await, Ok(Vote::Refused(_))));
+
+    connection.replay_last_reply();
+    let error = acquire("free").await.unwrap_err();
+    assert_eq!(server.cmd::<String>(&["GET", "free"]).unwrap(), "mine");
+    assert_eq!(error.delivery(), Delivery::Unknown);
+    assert!(!error.kind().is_permanent(), "{error}");
+}
+
+/// Shifts all replies with `CLIENT REPLY SKIP`, then tries every kind of lock while the application
+/// keeps sending `SET`. `send` sends one command on the connection that `node` borrows.
+async fn assert_skipped_reply_grants_nothing<F: Future<Output = ()> + Send + 'static>(
+    server: &Server,
+    node: impl LockNode,
+    send: impl Fn(&'static str, [&'static str; 2]) -> F + Clone + Send + 'static,
+) {
+    let holder = independent_client(&server.url());
+    let _held = [
+        holder.lock("payout").await.unwrap(),
+        holder.semaphore("exports", 1).acquire().await.unwrap(),
+        holder.rw_lock("catalog").write().await.unwrap(),
+    ];
+    let redlock = builder().node(node).build().unwrap();
+    redlock.lock("free").await.unwrap().release().await;
+
+    let mut application = JoinSet::new();
+    let write = send.clone();
+    application.spawn(async move {
+        loop {
+            tokio::spawn(write("SET", ["session", "1"]));
+            sleep(MS).await;
+        }
+    });
+    send("CLIENT", ["REPLY", "SKIP"]).await;
+
+    for _ in 0..10 {
+        assert_mismatch(redlock.lock("payout").try_acquire().await);
+        assert_mismatch(redlock.lock("payout").fenced().try_acquire().await);
+        assert_mismatch(redlock.lock_all(["payout", "free"]).try_acquire().await);
+        assert_mismatch(redlock.semaphore("exports", 1).try_acquire().await);
+        assert_mismatch(redlock.rw_lock("catalog").try_read().await);
+        assert_mismatch(redlock.rw_lock("catalog").try_write().await);
+    }
+}
+
+#[track_caller]
+fn assert_mismatch(result: Result<impl Debug, impl Display>) {
+    let error = result.expect_err("a mismatched reply was accepted");
+    assert!(error.to_string().contains("another command"), "{error}");
+}
+
+fn independent_client(url: &str) -> Redlock {
+    let node = patient(RedisNode::open(url).unwrap());
+    builder().node(node).build().unwrap()
+}
+
+async fn custom_adapter(server: &Server) -> Managed {
+    let client = redis_0_32::Client::open(server.url()).unwrap();
+    Managed(client.get_connection_manager().await.unwrap())
+}
+
+async fn keep_writing(mut connection: impl ConnectionLike) {
+    let set = redis::Cmd::set("{shop}:session", 1);
+    loop {
+        let _ = set.exec_async(&mut connection).await;
+    }
+}
+
+/// A connection that sends every command, but can be told to keep returning an earlier reply.
+#[derive(Clone)]
+struct Replaying {
+    connection: Managed,
+    replies: Arc<Mutex<Replies>>,
+}
+
+#[derive(Default)]
+struct Replies {
+    last: Option<Value>,
+    replayed: Option<Value>,
+}
+
+impl Replaying {
+    async fn connect(server: &Server) -> (Self, Node<Self>) {
+        let this = Self {
+            connection: custom_adapter(server).await,
+            replies: Arc::default(),
+        };
+        (this.clone(), patient(Node::new(this).unwrap()))
+    }
+
+    fn replay_last_reply(&self) {
+        let mut replies = self.replies.lock().unwrap();
+        replies.replayed = replies.last.take();
+    }
+}
+
+impl Connection for Replaying {
+    async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
+        let reply = self.connection.send(command).await?;
+        let mut replies = self.replies.lock().unwrap();
+        replies.last = Some(reply.clone());
+        Ok(replies.replayed.clone().unwrap_or(reply))
+    }
+}
