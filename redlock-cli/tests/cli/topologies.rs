@@ -57,6 +57,17 @@ fn a_cluster_works_with_its_url_and_fails_with_that_of_a_member() {
 }
 
 #[test]
+fn one_cluster_listed_as_three_urls_is_rejected() {
+    let cluster = Cluster::start().unwrap();
+    let urls = cluster.urls().join(",").replace("redis:", "redis-cluster:");
+    let doctor = run(&urls, &["doctor"]);
+    assert_eq!(doctor.code, Some(1), "{doctor:?}");
+    assert_eq!(doctor.stdout.matches("would vote twice").count(), 2);
+    let lock = run(&urls, &["lock", "a", "10m"]);
+    assert!(lock.stderr.contains("are the same server"), "{lock:?}");
+}
+
+#[test]
 fn sentinels_work_with_their_url() {
     let mut deployment = Sentinel::start(0, 1).unwrap();
     let port = deployment.sentinels()[0].port();
