@@ -2,7 +2,7 @@
 
 use redlock_core::{LockNode, Vote};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Cluster, Options};
+use redlocks_tests::server::{Cluster, Options, Server};
 
 use crate::helpers::{HOUR, resource, token, ttl};
 
@@ -28,4 +28,13 @@ pub(crate) async fn votes_on(node: &dyn LockNode, name: &str) -> bool {
         Ok(Vote::Granted { .. })
     );
     granted && node.release(&name, &mine).await.is_ok()
+}
+
+/// Closes all command connections, as the servers do when their idle `timeout` elapses.
+pub(crate) fn disconnect_clients(servers: &[Server]) {
+    for server in servers {
+        server
+            .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
+            .unwrap();
+    }
 }
