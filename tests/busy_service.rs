@@ -118,7 +118,7 @@ fn exhaustive_on_deadpool() {
 
 #[test]
 #[ignore = "slow"]
-fn on_a_borrowed_fred_client() {
+fn on_a_fred_client() {
     alone(async {
         let servers = Servers::start(1).unwrap();
         let config = fred::types::config::Config::from_url(&servers[0].url()).unwrap();

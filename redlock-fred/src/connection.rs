@@ -2,7 +2,7 @@
 
 use fred::interfaces::ClientLike;
 use futures::{FutureExt, future};
-use redlock_redis::{ClientError, Command, Connection, Opened, Value};
+use redlock_redis::{ClientError, Command, Connection, Value};
 
 use crate::{link::Link, redirection::DirectConnections};
 
@@ -21,11 +21,6 @@ impl FredConnection {
             link,
             direct: DirectConnections::default(),
         }
-    }
-
-    /// Wraps `link` in an [`Opened`] that reports when the link closes.
-    pub(crate) fn opened(link: Link) -> Opened<Self> {
-        Opened::until(link.ended(), Self::new(link))
     }
 }
 

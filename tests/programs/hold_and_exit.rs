@@ -5,13 +5,7 @@ use std::{env, error::Error, io, process, time::Duration};
 
 use redlocks::{
     Redlock,
-    fred::{
-        FredNode,
-        fred::{
-            interfaces::ClientLike,
-            types::{Builder, config::Config},
-        },
-    },
+    fred::FredNode,
     redis_rs::{RedisNode, deadpool_redis, redis},
 };
 
@@ -46,7 +40,7 @@ async fn lock_and_exit(how: &str, urls: &[String]) -> Result<(), Box<dyn Error>>
     let guard = redlock.lock("job").await?;
     println!("locked");
     match how {
-        "return" | "fred" | "deadpool" | "borrowed-redis" | "borrowed-fred" => Ok(()),
+        "return" | "fred" | "deadpool" | "borrowed-redis" => Ok(()),
         "until-lost" => Err(guard.lost().await.to_string().into()),
         "reconnecting" => {
             // The input ends when the server is down.
@@ -78,11 +72,6 @@ async fn open(how: &str, urls: &[String]) -> Result<Redlock, Box<dyn Error>> {
                     .get_connection_manager()
                     .await?;
                 builder.node(RedisNode::new(manager)?)
-            }
-            "borrowed-fred" => {
-                let client = Builder::from_config(Config::from_url(url)?).build()?;
-                client.init().await?;
-                builder.node(FredNode::new(client)?)
             }
             _ => return Ok(redlocks::open(urls)?),
         };

@@ -7,7 +7,7 @@
 //! }
 //!
 //! // One test for each outage. The node may have one connection.
-//! redlocks_tests::outage_tests!(connect, connections: 1);
+//! redlocks_tests::outage_tests!(connect);
 //! ```
 //!
 //! Each test checks that
@@ -143,8 +143,8 @@ pub type Failed = Box<dyn Error + Send + Sync>;
 
 /// Tests a node for Redis in one outage.
 ///
-/// `connect` creates the node for the server with this URL, which may be unreachable. `connections`
-/// is how many connections the node may have.
+/// `connect` creates the node for the server with this URL, which may be unreachable. The node may
+/// keep one connection open.
 ///
 /// Nothing else should use the tokio runtime of the caller, because its tasks are counted. The
 /// calling thread blocks while a server starts.
@@ -156,16 +156,12 @@ pub type Failed = Box<dyn Error + Send + Sync>;
 /// # Cancel safety
 ///
 /// If the future is dropped, the server and the proxy stop.
-pub async fn run<C, F>(
-    outage: Outage,
-    connections: usize,
-    connect: C,
-) -> Result<OutageReport, Failed>
+pub async fn run<C, F>(outage: Outage, connect: C) -> Result<OutageReport, Failed>
 where
     C: Fn(String) -> F,
     F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
 {
-    run_with(on_redis::prepare(outage)?, connections, connect).await
+    run_with(on_redis::prepare(outage)?, 1, connect).await
 }
 
 /// As [`run`], for the default node of any store.
@@ -176,7 +172,7 @@ where
     F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
 {
     match kind {
-        Kind::Redis => run(outage, 1, connect).await,
+        Kind::Redis => run(outage, connect).await,
         Kind::Postgres => run_with(on_postgres::prepare(outage, Route::Direct)?, 1, connect).await,
         Kind::MySql => run_with(on_mysql::prepare(outage)?, 4, connect).await,
         Kind::Kubernetes => run_with(on_kubernetes::prepare(outage)?, 8, connect).await,
@@ -215,14 +211,14 @@ where
     Ok(report)
 }
 
-/// Creates a test for each [`Outage`]: `outage_tests!(connect, connections: 1)`.
+/// Creates a test for each [`Outage`]: `outage_tests!(connect)`.
 ///
-/// The arguments are those of [`run`](crate::outages::run). Your crate needs `tokio` with the
+/// `connect` is passed to [`run`](crate::outages::run). Your crate needs `tokio` with the
 /// feature `macros`.
 #[macro_export]
 macro_rules! outage_tests {
-    ($connect:expr, connections: $connections:expr) => {
-        $crate::outage_tests! { @each $connect, $connections;
+    ($connect:expr) => {
+        $crate::outage_tests! { @each $connect;
             absent_at_start AbsentAtStart, killed Killed, hung Hung, refused Refused,
             cut_in_the_middle_of_a_reply CutInReply, lost_replies LostReplies,
             lost_requests LostRequests, a_request_that_arrives_late LateRequest,
@@ -232,12 +228,12 @@ macro_rules! outage_tests {
             rejected_subscriptions RejectedSubscriptions, rejected_queries RejectedQueries
         }
     };
-    (@each $connect:expr, $connections:expr; $($name:ident $outage:ident),*) => {
+    (@each $connect:expr; $($name:ident $outage:ident),*) => {
         $(
             #[tokio::test]
             async fn $name() {
                 let outage = $crate::outages::Outage::$outage;
-                match $crate::outages::run(outage, $connections, $connect).await {
+                match $crate::outages::run(outage, $connect).await {
                     Ok(report) => println!("{report}"),
                     Err(error) => panic!("{outage:?}: {error}"),
                 }

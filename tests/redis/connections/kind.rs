@@ -4,17 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use redlocks::{
     adapter::{Connection, Node},
-    fred::{
-        FredNode,
-        fred::{
-            clients,
-            interfaces::ClientLike,
-            types::{
-                Builder, ConnectHandle,
-                config::{Config, ReconnectPolicy},
-            },
-        },
-    },
+    fred::{FredNode, fred::types::config::Config},
     node::LockNode,
     redis_rs::{
         RedisNode, deadpool_redis,
@@ -41,9 +31,6 @@ pub(crate) enum Kind {
     Deadpool,
     FredUrl,
     FredConfig,
-    FredClient,
-    /// With two clients.
-    FredPool,
 }
 
 /// The timeouts of a node and of its client library.
@@ -67,16 +54,6 @@ impl Kind {
         let redis = |node: RedisNode| configure(node, timeouts, policy);
         let fred = |node: FredNode| configure(node, timeouts, policy);
         let is_long = timeouts == Timeouts::Long;
-        // A client of `fred` keeps a command while it reconnects. If the server is gone, only a
-        // timeout ends the call.
-        let borrowed_fred = |mut node: FredNode| {
-            if is_long {
-                node = node
-                    .connect_timeout(FRED_TIMEOUT)
-                    .response_timeout(FRED_TIMEOUT);
-            }
-            configure(node, Timeouts::Default, policy)
-        };
         let mut connection = AsyncConnectionConfig::new();
         if is_long {
             connection = connection
@@ -123,21 +100,6 @@ impl Kind {
             }
             Self::FredUrl => fred(FredNode::open(url)?),
             Self::FredConfig => fred(FredNode::new(Config::from_url(url)?)?),
-            Self::FredClient => {
-                let client = fred_builder(url)?.build()?;
-                let task = client.init().await?;
-                let node = borrowed_fred(FredNode::new(client.clone())?)?;
-                quit_after(&node, vec![client], task);
-                Ok(node)
-            }
-            Self::FredPool => {
-                let pool = fred_builder(url)?.build_pool(2)?;
-                let task = pool.init().await?;
-                let clients = pool.clients().to_vec();
-                let node = borrowed_fred(FredNode::new(pool)?)?;
-                quit_after(&node, clients, task);
-                Ok(node)
-            }
         }
     }
 }
@@ -154,32 +116,6 @@ pub(crate) fn configure<C: Connection>(
     Ok(Arc::new(node.restart_policy(policy)?))
 }
 
-/// The default settings of `fred`, and a reconnect policy.
-pub(crate) fn fred_builder(url: &str) -> Result<Builder, Failed> {
-    let mut builder = Builder::from_config(Config::from_url(url)?);
-    builder.set_policy(ReconnectPolicy::new_constant(
-        0,
-        RECONNECT_PAUSE.as_millis().try_into()?,
-    ));
-    Ok(builder)
-}
-
-/// Closes the program's clients after the node is dropped. Dropping a client of `fred` does not
-/// close it.
-fn quit_after(node: &Arc<dyn LockNode>, clients: Vec<clients::Client>, task: ConnectHandle) {
-    let node = Arc::downgrade(node);
-    tokio::spawn(async move {
-        while node.strong_count() > 0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        for client in clients {
-            let _ = client.quit().await;
-        }
-        let _ = task.await;
-    });
-}
-
 /// The longest pause of a borrowed client between attempts to connect.
 pub(crate) const RECONNECT_PAUSE: Duration = Duration::from_millis(20);
 const LONG: Duration = Duration::from_secs(60);
-const FRED_TIMEOUT: Duration = Duration::from_secs(5);

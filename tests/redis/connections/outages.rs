@@ -42,18 +42,6 @@ fn exhaustive_fred_config() {
     assert_survives_outages(Kind::FredConfig);
 }
 
-#[test]
-#[ignore = "repeat"]
-fn exhaustive_fred_client() {
-    assert_survives_outages(Kind::FredClient);
-}
-
-#[test]
-#[ignore = "repeat"]
-fn exhaustive_fred_pool() {
-    assert_survives_outages(Kind::FredPool);
-}
-
 /// The suite does not apply to a cluster: its client connects to the addresses that the servers
 /// announce, and so bypasses the proxy. This test has the outages that need no proxy.
 #[tokio::test]
@@ -91,7 +79,6 @@ async fn cluster_connection() {
 }
 
 fn assert_survives_outages(kind: Kind) {
-    let connections = if kind == Kind::FredPool { 2 } else { 1 };
     let connect = |url: String| async move {
         kind.open(&url, Timeouts::Default, RestartPolicy::Trust)
             .await
@@ -107,7 +94,7 @@ fn assert_survives_outages(kind: Kind) {
             .enable_all()
             .build()
             .unwrap();
-        match runtime.block_on(outages::run(outage, connections, connect)) {
+        match runtime.block_on(outages::run(outage, connect)) {
             Ok(report) => println!("{report}"),
             Err(error) => failures.push(format!("{outage:?}: {error}")),
         }
@@ -117,10 +104,7 @@ fn assert_survives_outages(kind: Kind) {
 
 /// Why an outage does not apply to a kind of connection.
 fn exemption(kind: Kind, outage: Outage) -> Option<&'static str> {
-    let is_borrowed = matches!(
-        kind,
-        Kind::ConnectionManager | Kind::MultiplexedConnection | Kind::FredClient | Kind::FredPool
-    );
+    let is_borrowed = matches!(kind, Kind::ConnectionManager | Kind::MultiplexedConnection);
     match outage {
         _ if !is_borrowed => None,
         Outage::AbsentAtStart | Outage::WrongPassword => {

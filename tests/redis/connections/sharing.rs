@@ -8,7 +8,6 @@ use std::{
 
 use redlocks::{
     Redlock, Renewal,
-    fred::{FredNode, fred::interfaces::ClientLike},
     node::LockNode,
     redis_rs::{
         RedisNode,
@@ -21,7 +20,6 @@ use redlocks::{
 };
 use redlocks_tests::server::Server;
 
-use super::kind::fred_builder;
 use crate::locks::support::{LONG, NODE_TIMEOUT, wait_for_renewals};
 
 #[tokio::test]
@@ -61,32 +59,6 @@ async fn locks_use_the_programs_multiplexed_connection() {
         .await
         .unwrap();
     let node = RedisNode::new(connection).unwrap();
-    use_lock(node.connect_timeout(LONG).response_timeout(LONG)).await;
-    monitor.assert_one_connection_of_the_program(&server);
-}
-
-#[tokio::test]
-async fn locks_use_the_programs_fred_client() {
-    let server = Server::start().unwrap();
-    let monitor = Monitor::start(&server);
-    let client = fred_builder(&server.url()).unwrap().build().unwrap();
-    client.init().await.unwrap();
-    client.ping::<()>(Some(PROGRAM.into())).await.unwrap();
-    let node = FredNode::new(client).unwrap();
-    use_lock(node.connect_timeout(LONG).response_timeout(LONG)).await;
-    monitor.assert_one_connection_of_the_program(&server);
-}
-
-#[tokio::test]
-async fn locks_use_one_client_of_the_programs_fred_pool() {
-    let server = Server::start().unwrap();
-    let monitor = Monitor::start(&server);
-    let pool = fred_builder(&server.url()).unwrap().build_pool(3).unwrap();
-    pool.init().await.unwrap();
-    for client in pool.clients() {
-        client.ping::<()>(Some(PROGRAM.into())).await.unwrap();
-    }
-    let node = FredNode::new(pool).unwrap();
     use_lock(node.connect_timeout(LONG).response_timeout(LONG)).await;
     monitor.assert_one_connection_of_the_program(&server);
 }

@@ -1,4 +1,4 @@
-//! The outages of `redlocks_tests::outages`, for a node of `fred` with its own connection.
+//! The outages of `redlocks_tests::outages`, for a `FredNode`.
 //! `tests/stores` runs them with the `redis` crate.
 
 use std::sync::Arc;
@@ -10,4 +10,4 @@ async fn open(url: String) -> Result<Arc<dyn LockNode>, Failed> {
     Ok(Arc::new(Adapter::FRED.try_open(&url)?))
 }
 
-outage_tests!(open, connections: 1);
+outage_tests!(open);

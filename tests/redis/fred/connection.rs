@@ -1,21 +1,58 @@
 //! `FredConnection` without a node.
 
-use std::time::Duration;
+use std::pin::pin;
 
-use redlock_core::FailureKind;
+use futures::future::join;
+use redlock_core::{Delivery, FailureKind};
 use redlocks::{
     adapter::{ClientError, Command, Connection, FromUrl, NodeUrl, Opened},
     fred::FredConnection,
 };
-use redlocks_tests::server::Server;
+use redlocks_tests::{adapter::PATIENCE, server::Server};
+
+use crate::helpers::{exists, until};
+
+#[tokio::test]
+async fn the_error_of_another_command_is_not_taken_for_a_refusal() {
+    let server = Server::start().unwrap();
+    let connection = connect(&server).await.connection;
+    // `fred` passes a `CLUSTERDOWN` error to every pending command.
+    let failing = Command::new("EVAL")
+        .arg("return redis.error_reply('CLUSTERDOWN injected')")
+        .arg("0");
+    let acquire = Command::new("SET")
+        .arg("r")
+        .arg("mine")
+        .arg("NX")
+        .arg("PX")
+        .arg("3600000");
+    server.stop();
+    let mut replies = pin!(join(connection.send(&failing), connection.send(&acquire)));
+    for _ in 0..50 {
+        assert!(futures::poll!(&mut replies).is_pending());
+        tokio::task::yield_now().await;
+    }
+    server.cont();
+    let error = replies.await.1.unwrap_err();
+    until(PATIENCE, async || exists(&server, "r")).await;
+    assert!(
+        matches!(
+            error,
+            ClientError::Failed {
+                delivery: Delivery::Unknown,
+                ..
+            }
+        ),
+        "{error:?}"
+    );
+}
 
 #[tokio::test]
 async fn a_command_after_the_end_of_the_connection_fails() {
     let mut server = Server::start().unwrap();
-    let connector = FredConnection::connector(&NodeUrl::parse(&server.url()).unwrap()).unwrap();
     let Opened {
         connection, ended, ..
-    } = connector.connect(Duration::from_secs(60)).await.unwrap();
+    } = connect(&server).await;
     assert!(connection.send(&Command::new("PING")).await.is_ok());
     assert!(!connection.is_closed());
     server.kill();
@@ -32,4 +69,9 @@ async fn a_command_after_the_end_of_the_connection_fails() {
         ),
         "{error:?}"
     );
+}
+
+async fn connect(server: &Server) -> Opened<FredConnection> {
+    let connector = FredConnection::connector(&NodeUrl::parse(&server.url()).unwrap()).unwrap();
+    connector.connect(PATIENCE).await.unwrap()
 }

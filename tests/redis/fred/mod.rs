@@ -1,6 +1,6 @@
 //! What concerns only the `fred` crate.
 
-mod borrowed;
+mod clients;
 mod cluster;
 mod connection;
 mod contract;
@@ -11,10 +11,6 @@ mod simulated_server;
 mod tls;
 mod urls;
 
-use fred::types::{
-    Builder,
-    config::{Config, ReconnectPolicy},
-};
 use redlocks::fred::FredNode;
 use redlocks_tests::{adapter::patient, server::Server};
 
@@ -25,12 +21,4 @@ fn node(server: &Server) -> FredNode {
 /// A node with timeouts that are long enough for a busy machine.
 fn open(url: &str) -> FredNode {
     patient(FredNode::open(url).unwrap())
-}
-
-/// Builds clients and pools that always reconnect, and by default send an unanswered command again.
-fn reconnecting(config: Config) -> Builder {
-    let mut builder = Builder::from_config(config);
-    builder.set_policy(ReconnectPolicy::new_constant(0, 10));
-    builder.with_connection_config(|settings| settings.max_command_attempts = 3);
-    builder
 }

@@ -2,16 +2,15 @@
 
 use std::pin::pin;
 
-use fred::{interfaces::ClientLike, types::config::Config};
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode};
 use redlock_testkit::NodeExt;
 use redlocks::fred::FredNode;
 use redlocks_tests::{
-    adapter::{PATIENCE, clients::fred_config, patient},
+    adapter::PATIENCE,
     server::{Direction, Flow, Proxy, Server},
 };
 
-use super::reconnecting;
+use super::{node, open};
 use crate::helpers::{HOUR, exists, record_commands, recorded, resource, token, ttl, until, votes};
 
 /// Sends an acquire, and drops it.
@@ -25,31 +24,18 @@ async fn send_and_drop(node: &FredNode, name: &str) {
     }
 }
 
-/// A node with its own connection, and one on a client that would reconnect and repeat commands.
-async fn nodes(config: Config) -> [FredNode; 2] {
-    let client = reconnecting(config.clone()).build().unwrap();
-    client.init().await.unwrap();
-    [FredNode::new(config), FredNode::new(client)].map(|node| patient(node.unwrap()))
-}
-
 #[tokio::test]
 async fn a_dropped_command_is_not_sent_again_after_a_restart() {
     let mut server = Server::start().unwrap();
-    let nodes = nodes(fred_config(&server)).await;
-    for node in &nodes {
-        assert!(votes(node).await);
-    }
+    let node = node(&server);
+    assert!(votes(&node).await);
     server.stop();
-    for node in &nodes {
-        send_and_drop(node, "r").await;
-    }
+    send_and_drop(&node, "r").await;
     server.kill();
     server.restart().unwrap();
-    for node in &nodes {
-        until(PATIENCE, || votes(node)).await;
-        // Commands run in order, so all earlier ones have finished when this one returns.
-        assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
-    }
+    until(PATIENCE, || votes(&node)).await;
+    // Commands run in order, so all earlier ones have finished when this one returns.
+    assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
     let keys: u64 = server.cmd(&["DBSIZE"]).unwrap();
     assert_eq!(
         server.calls("set").unwrap(),
@@ -62,14 +48,9 @@ async fn a_dropped_command_is_not_sent_again_after_a_restart() {
 async fn a_command_without_an_answer_is_executed_once() {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
-    for node in nodes(Config::from_url(&proxy.url()).unwrap()).await {
-        lose_answers(&node, &server, &proxy).await;
-    }
-}
-
-async fn lose_answers(node: &FredNode, server: &Server, proxy: &Proxy) {
-    assert!(votes(node).await);
-    record_commands(server);
+    let node = open(&proxy.url());
+    assert!(votes(&node).await);
+    record_commands(&server);
     let lose_the_next_answer =
         || proxy.when_request_has("mine", Direction::Replies, Flow::CutAfter(0));
     let name = resource("r");
@@ -79,12 +60,12 @@ async fn lose_answers(node: &FredNode, server: &Server, proxy: &Proxy) {
     assert_eq!(error.kind(), FailureKind::Closed, "{error}");
     assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
     until(PATIENCE, || async { node.inspect(&name).await.is_ok() }).await;
-    assert_eq!(recorded(server, "SET", "mine").len(), 1);
+    assert_eq!(recorded(&server, "SET", "mine").len(), 1);
 
     lose_the_next_answer();
     let error = node.release(&name, &mine).await.unwrap_err();
     assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
     until(PATIENCE, || async { node.inspect(&name).await.is_ok() }).await;
-    assert!(!exists(server, name.as_str()));
-    assert_eq!(recorded(server, "EVALSHA", "mine").len(), 1);
+    assert!(!exists(&server, name.as_str()));
+    assert_eq!(recorded(&server, "EVALSHA", "mine").len(), 1);
 }

@@ -81,7 +81,7 @@ async fn fails(outage: Outage, defect: Defect, sentence: &str) {
         let node: Arc<dyn LockNode> = Arc::new(Broken(inner, defect));
         Ok(node)
     };
-    let error = run(outage, 1, connect).await.unwrap_err().to_string();
+    let error = run(outage, connect).await.unwrap_err().to_string();
     assert!(error.contains(sentence), "{defect:?}: {error}");
 }
 

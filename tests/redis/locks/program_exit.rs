@@ -69,21 +69,16 @@ fn exhaustive_two_hundred_programs_in_a_row_find_the_lock_free() {
 /// The connection ends with the program's runtime, so the lock may stay until it expires.
 #[test]
 fn a_program_with_a_borrowed_connection_exits_promptly() {
-    for how in ["borrowed-redis", "borrowed-fred"] {
-        let servers = Servers::start(1).unwrap();
-        let start = Instant::now();
-        let output = hold_and_exit(how, &servers);
-        assert!(
-            output.status.success() && output.stderr.is_empty(),
-            "{output:?}"
-        );
-        // The program waits at most a second for the release. The TTL is ten seconds.
-        assert!(
-            start.elapsed() < Duration::from_secs(6),
-            "{how}: {:?}",
-            start.elapsed()
-        );
-    }
+    let servers = Servers::start(1).unwrap();
+    let start = Instant::now();
+    let output = hold_and_exit("borrowed-redis", &servers);
+    assert!(
+        output.status.success() && output.stderr.is_empty(),
+        "{output:?}"
+    );
+    // The program waits at most a second for the release. The TTL is ten seconds.
+    let elapsed = start.elapsed();
+    assert!(elapsed < Duration::from_secs(6), "{elapsed:?}");
 }
 
 #[test]
