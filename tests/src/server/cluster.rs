@@ -94,7 +94,7 @@ impl Cluster {
             is_ok
                 && server
                     .cmd(&["CLUSTER", "NODES"])
-                    .is_ok_and(|nodes: String| is_linked(&nodes))
+                    .is_ok_and(|nodes: String| is_linked(&nodes) && has_all_links(server, &nodes))
         };
         wait::until(self.iter(), "the cluster", || {
             self.iter().all(is_ready).then_some(())
@@ -155,7 +155,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a replica of a master, and waits until it has the data and all masters know it.
+    /// Starts a replica of a master, and waits until it's ready to take over: it has the data, it
+    /// knows the owner of every slot, and all masters know it.
     ///
     /// The slice does not contain the replica.
     pub fn add_replica(&self, index: usize, options: &Options) -> Result<Server, ServerError> {
@@ -177,11 +178,19 @@ impl Cluster {
         let line = format!("slave {id}");
         let knows_new = |server: &Server| {
             let nodes = server.cmd::<String>(&["CLUSTER", "NODES"]);
-            nodes.is_ok_and(|nodes| nodes.contains(&line) && is_linked(&nodes))
+            nodes.is_ok_and(|nodes| {
+                nodes.contains(&line) && is_linked(&nodes) && has_all_links(server, &nodes)
+            })
         };
         wait::until(all(), "the new server as a replica", || {
             (reports(&new, &REPLICATION, "master_link_status:up") && all().all(knows_new))
                 .then_some(())
+        })?;
+        // Slot ownership spreads over the cluster bus, independently of replication. A replica that
+        // is promoted before it knows its master's slots takes over none of them.
+        let assigned = format!("cluster_slots_assigned:{SLOTS}");
+        wait::until(all(), "the replica's slot map", || {
+            reports(&new, &["CLUSTER", "INFO"], &assigned).then_some(())
         })?;
         Ok(new)
     }
@@ -277,6 +286,17 @@ fn is_linked(nodes: &str) -> bool {
     nodes
         .lines()
         .all(|node| node.split(' ').nth(7) == Some("connected"))
+}
+
+/// Returns `true` if `server` has an inbound and an outbound bus link for each peer in `nodes`.
+///
+/// `CLUSTER NODES` only covers outbound links. If a published message arrives on an inbound link
+/// whose peer isn't identified yet, Valkey drops the message and closes the link.
+fn has_all_links(server: &Server, nodes: &str) -> bool {
+    let peers = nodes.lines().filter(|node| !node.contains("myself"));
+    server
+        .cmd::<Vec<redis::Value>>(&["CLUSTER", "LINKS"])
+        .is_ok_and(|links| links.len() == 2 * peers.count())
 }
 
 /// Whether a server reports that it has the slot, in its own line of `CLUSTER NODES`.
