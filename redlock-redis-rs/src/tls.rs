@@ -1,0 +1,52 @@
+//! Selection of the rustls crypto provider.
+//!
+//! The `redis` crate always uses the process-wide provider. rustls installs one on first use, but
+//! panics instead if another dependency has enabled a second provider. To prevent that, we install
+//! the one selected by our features just before opening a TLS connection. Installing it any earlier
+//! could preempt the application's own choice.
+
+use redis::{Client, ConnectionAddr};
+use redlock_redis::UrlProblem;
+
+/// Checks that a provider will be available, without installing it.
+#[cfg(feature = "tls")]
+pub(crate) fn check_support() -> Result<(), UrlProblem> {
+    let has_one_feature = cfg!(feature = "tls-aws-lc") != cfg!(feature = "tls-ring");
+    if has_one_feature || rustls::crypto::CryptoProvider::get_default().is_some() {
+        Ok(())
+    } else {
+        Err(UrlProblem::NoCryptoProvider("redis"))
+    }
+}
+
+#[cfg(not(feature = "tls"))]
+pub(crate) const fn check_support() -> Result<(), UrlProblem> {
+    Err(UrlProblem::NoTls("redis"))
+}
+
+/// Installs the selected provider if `client` uses TLS and none is installed yet.
+pub(crate) fn ensure_provider(client: &Client) {
+    if let ConnectionAddr::TcpTls { .. } = client.get_connection_info().addr() {
+        install_provider();
+    }
+}
+
+/// Like [`ensure_provider`], but for a cluster client or pool manager.
+///
+/// These types only expose their [`ConnectionAddr`] through `Debug`. That format isn't guaranteed,
+/// so `tests/tls` covers both types. If it changes, choosing a provider is left to rustls.
+#[cfg(any(feature = "cluster", feature = "deadpool"))]
+pub(crate) fn ensure_provider_for_opaque(client: &impl std::fmt::Debug) {
+    if format!("{client:?}").contains("TcpTls {") {
+        install_provider();
+    }
+}
+
+fn install_provider() {
+    // An error means that a provider is already installed, and rustls keeps it.
+    #[cfg(all(feature = "tls-aws-lc", not(feature = "tls-ring")))]
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+    #[cfg(all(feature = "tls-ring", not(feature = "tls-aws-lc")))]
+    #[allow(deprecated, reason = "the application chose ring")]
+    let _ = rustls::crypto::ring::default_provider().install_default();
+}
