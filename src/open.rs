@@ -16,7 +16,7 @@ pub use self::store_kind::StoreKind;
 /// let three = redlocks::open(["redis://a", "redis://b", "redis://c"])?;
 /// let database = redlocks::open("postgres://app@db/shop")?; // `postgres` feature
 /// let other = redlocks::open("mysql://app@db/shop")?; // `mysql` feature
-/// let in_pod = redlocks::open("kubernetes://")?; // `kubernetes-tls-ring` feature
+/// let in_pod = redlocks::open("kubernetes://")?; // `kubernetes-tls-aws-lc` feature
 /// # Ok(())
 /// # }
 /// ```
@@ -124,7 +124,7 @@ fn add_kubernetes(builder: RedlockBuilder, url: &str) -> Result<RedlockBuilder, 
 #[cfg(not(feature = "kubernetes"))]
 fn add_kubernetes(_: RedlockBuilder, _: &str) -> Result<RedlockBuilder, Error> {
     let message =
-        "Kubernetes URLs require the `kubernetes-tls-ring` or `kubernetes-tls-aws-lc` feature";
+        "Kubernetes URLs require the `kubernetes-tls-aws-lc` or `kubernetes-tls-ring` feature";
     Err(ConfigError::new(message).into())
 }
 

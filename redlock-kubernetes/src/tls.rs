@@ -24,8 +24,8 @@ pub(crate) fn provider() -> Result<Arc<CryptoProvider>, ConfigError> {
     ];
     let provider = built_in.first().ok_or_else(|| {
         ConfigError::new(
-            "the API server requires TLS: enable the `kubernetes-tls-ring` or \
-             `kubernetes-tls-aws-lc` feature, or call `CryptoProvider::install_default` first",
+            "the API server requires TLS: enable the `kubernetes-tls-aws-lc` or \
+             `kubernetes-tls-ring` feature, or call `CryptoProvider::install_default` first",
         )
     })?;
     Ok(Arc::new(provider()))

@@ -55,7 +55,7 @@ impl ServerSettings {
         } else if is_direct && !is_required {
             "sslnegotiation=direct requires TLS: add sslmode=verify-full"
         } else if is_required && !cfg!(feature = "tls") {
-            "this sslmode requires the `postgres-tls-ring` or `postgres-tls-aws-lc` feature"
+            "this sslmode requires the `postgres-tls-aws-lc` or `postgres-tls-ring` feature"
         } else {
             return Server::new(Endpoint::all(&self.config, &self.passwords)?, &self.tls);
         };
