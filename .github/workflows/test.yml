@@ -58,6 +58,26 @@ jobs:
             scripts/test
           '
 
+  # Applications don't use our lock files, so test the versions that Cargo would select for them today.
+  latest-dependencies:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    env:
+      RUSTUP_TOOLCHAIN: stable
+      # Otherwise Cargo would hold back versions that need a newer compiler than our `rust-version`.
+      CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS: allow
+      TMPDIR: /tmp
+    steps:
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - run: cargo update
+      - run: cargo update --manifest-path tests/tls/Cargo.toml
+      - run: scripts/test
+      - run: cargo test --workspace --features redlocks-tests/sqlx-0-9 --test postgres
+      - run: cargo run --manifest-path tests/tls/Cargo.toml --features mixed
+      - run: cargo run --manifest-path tests/tls/Cargo.toml --features mixed-aws-lc
+
   advisories:
     runs-on: ubuntu-latest
     timeout-minutes: 10
