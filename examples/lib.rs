@@ -5,7 +5,7 @@
 
 pub mod axum;
 pub mod custom_node;
+pub mod custom_postgres_client;
+pub mod custom_redis_client;
 pub mod fenced_redis;
 pub mod fenced_sql;
-pub mod other_client;
-pub mod other_postgres_client;

@@ -1,10 +1,10 @@
 //! Creates a `Redlock` from URLs, selecting each node's backend by its scheme.
 
-mod store_kind;
+mod backend_kind;
 
 use redlock_core::{ConfigError, Error, Redlock, RedlockBuilder};
 
-pub use self::store_kind::StoreKind;
+pub use self::backend_kind::StoreKind;
 
 /// Creates a [`Redlock`] with the default settings for one or more independent servers.
 ///

@@ -120,12 +120,12 @@ jobs:
           cargo test --locked --tests -p redlock-core -p redlock-testkit -p redlocks-tests
           --no-default-features --features redlocks-tests/no-server
 
-  proofs:
+  verify:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v6
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: scripts/proofs
+      - run: scripts/verify
       - run: scripts/mutants

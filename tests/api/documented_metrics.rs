@@ -18,7 +18,7 @@ pub(crate) struct Metric {
 }
 
 pub(crate) static METRICS: LazyLock<Vec<Metric>> = LazyLock::new(|| {
-    include_str!("../../docs/observing.md")
+    include_str!("../../docs/observability.md")
         .lines()
         .filter(|line| line.starts_with("| `redlock_"))
         .map(parse_row)

@@ -8,7 +8,7 @@ use redlocks::{
     node::{LockNode, async_trait},
     postgres::{PostgresConfig, PostgresNode},
 };
-use redlocks_examples::other_postgres_client::Deadpool;
+use redlocks_examples::custom_postgres_client::Deadpool;
 use redlocks_tests::{
     conformance::assert_all_rules,
     postgres::{ADMIN, PgBouncer, Postgres, PostgresOptions},

@@ -8,7 +8,7 @@ use redlocks::{
     node::{FailureKind, LockNode, Vote},
     postgres::{PostgresConfig, PostgresNode},
 };
-use redlocks_examples::other_postgres_client::Deadpool;
+use redlocks_examples::custom_postgres_client::Deadpool;
 use redlocks_tests::{
     FLUSH_LIMIT,
     postgres::{Postgres, PostgresOptions},

@@ -4,7 +4,7 @@
 //! that:
 //!
 //! * `SIM_SEEDS=gate` runs enough seeds to catch every mutant, with a margin.
-//! * `SIM_SEEDS=all` runs up to 100,000 seeds, depending on the test. Use the profile `proofs`.
+//! * `SIM_SEEDS=all` runs up to 100,000 seeds, depending on the test. Use the profile `verify`.
 //! * `SIM_SEEDS=n` runs `n` seeds.
 //! * `SEED=n` runs one seed and prints its log.
 //!

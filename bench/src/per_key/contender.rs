@@ -35,7 +35,7 @@ pub(super) enum Contender {
 }
 
 impl Contender {
-    /// Returns the row label. `scripts/pictures` looks up its series by these labels.
+    /// Returns the row label. `scripts/images` looks up its series by these labels.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Redis => "redlocks, 1 Redis server",

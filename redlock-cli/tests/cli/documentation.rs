@@ -54,7 +54,10 @@ fn documented_commands_succeed() {
         }
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    assert!(found.contains(&root.join("docs/operating.md")), "{found:?}");
+    assert!(
+        found.contains(&root.join("docs/redis-admin.md")),
+        "{found:?}"
+    );
 }
 
 #[test]

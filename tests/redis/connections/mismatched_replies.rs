@@ -17,7 +17,7 @@ use redlocks::{
     adapter::{ClientError, Command, Connection, Node, ServerCache, Value},
     redis_rs::RedisNode,
 };
-use redlocks_examples::other_client::Managed;
+use redlocks_examples::custom_redis_client::Managed;
 use redlocks_tests::{
     adapter::{PATIENCE, clients::redis_client, cluster_url, patient},
     patient::{MS, builder, wait_until},

@@ -1,4 +1,4 @@
-//! The keys that `docs/operating.md` lists as stable. If one changes, clients of different versions
+//! The keys that `docs/redis-admin.md` lists as stable. If one changes, clients of different versions
 //! no longer exclude each other.
 
 use std::time::{Duration, UNIX_EPOCH};
@@ -42,7 +42,7 @@ async fn locks_and_recipes_have_the_documented_keys() {
             "report#redlocks:done:tick:monday",
         ]
     );
-    let page = include_str!("../../../docs/operating.md");
+    let page = include_str!("../../../docs/redis-admin.md");
     for key in keys {
         assert!(page.contains(&format!("| `{key}` |")), "{key}");
     }

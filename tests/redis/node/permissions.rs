@@ -11,7 +11,7 @@ use crate::{
 
 /// Creates this user from the documentation, and returns its URL.
 fn documented_user(server: &Server, user: &str) -> String {
-    let page = include_str!("../../../docs/operating.md");
+    let page = include_str!("../../../docs/redis-admin.md");
     let commands: Vec<_> = page
         .lines()
         .filter(|line| line.starts_with(&format!("ACL SETUSER {user} ")))

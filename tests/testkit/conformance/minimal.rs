@@ -96,7 +96,7 @@ impl<N: LockNode + Clone> Subject for Store<N> {
     }
 }
 
-/// The list is that of `docs/writing-a-node.md`.
+/// The list is that of `docs/custom-backends.md`.
 mod rules {
     use super::{MinimalNode, Store};
 

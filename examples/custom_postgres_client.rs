@@ -1,7 +1,7 @@
 //! Adapts a PostgreSQL client that has no built-in support, in this case a `deadpool-postgres`
 //! pool.
 //!
-//! `cargo run --example other_postgres_client --features other-postgres-client -- postgres://…`
+//! `cargo run --example custom_postgres_client --features other-postgres-client -- postgres://…`
 
 use std::{error::Error, time::Duration};
 
@@ -22,7 +22,7 @@ use redlocks::{
 async fn main() -> Result<(), Box<dyn Error>> {
     let url = std::env::args()
         .nth(1)
-        .ok_or("usage: other_postgres_client URL")?;
+        .ok_or("usage: custom_postgres_client URL")?;
     // This stands in for your application's existing pool.
     let pool = Pool::builder(Manager::new(url.parse()?, NoTls)).build()?;
 

@@ -1,6 +1,6 @@
 //! Acquires a lock in one process and hands it to another, which does the work and releases it.
 //!
-//! `cargo run --example hand_over --features serde -- redis://127.0.0.1:6379`
+//! `cargo run --example transfer_lock --features serde -- redis://127.0.0.1:6379`
 
 use std::{env, error::Error, process::Command};
 

@@ -1,6 +1,6 @@
 //! Locks multiple resources together without risking a deadlock.
 //!
-//! `cargo run --example several_resources -- redis://127.0.0.1:6379`
+//! `cargo run --example multiple_resources -- redis://127.0.0.1:6379`
 
 #[tokio::main]
 async fn main() -> Result<(), redlocks::Error> {

@@ -1,7 +1,7 @@
 //! Acquires a lock on a single Redis server. One server is enough to avoid duplicate work, but no
 //! client can acquire a lock while it is down.
 //!
-//! `cargo run --example one_server -- redis://127.0.0.1:6379`
+//! `cargo run --example single_server -- redis://127.0.0.1:6379`
 
 #[tokio::main]
 async fn main() -> Result<(), redlocks::Error> {

@@ -1,6 +1,6 @@
 //! Implements a thread-based `Runtime` for applications that don't use an async runtime.
 //!
-//! `cargo run --example own_runtime --features executor`
+//! `cargo run --example custom_runtime --features executor`
 
 use std::{
     error::Error,

@@ -1,7 +1,7 @@
 //! Adapts a Redis client that has no built-in support, in this case the `ConnectionManager` from
 //! `redis` 0.32.
 //!
-//! `cargo run --example other_client --features other-client -- redis://127.0.0.1:6379`
+//! `cargo run --example custom_redis_client --features other-client -- redis://127.0.0.1:6379`
 
 use std::error::Error;
 
