@@ -80,7 +80,7 @@ impl Connection for Taken {
 
 fn translate(error: tokio_postgres::Error) -> ClientError {
     match error.as_db_error() {
-        Some(error) => ClientError::of_server(error.code().code(), error.message()),
+        Some(error) => ClientError::from_sqlstate(error.code().code(), error.message()),
         None => ClientError::new(FailureKind::Closed, error.to_string()),
     }
 }

@@ -96,7 +96,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
         let guard = redlock.lock("orders:43").await?;
         for node in &nodes[..2] {
-            node.crash_and_forget();
+            node.crash_with_data_loss();
             node.restart();
         }
         println!("lost: {}", guard.lost().await);

@@ -48,7 +48,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     // This lock is renewed automatically and survives the failure of one node.
     let report = redlock.lock("report:daily").await?;
-    nodes[4].crash_and_forget();
+    nodes[4].crash_with_data_loss();
     tokio::time::sleep(Duration::from_millis(500)).await;
     nodes[4].restart();
     tokio::time::sleep(Duration::from_millis(500)).await;

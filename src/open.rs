@@ -4,7 +4,7 @@ mod backend_kind;
 
 use redlock_core::{ConfigError, Error, Redlock, RedlockBuilder};
 
-pub use self::backend_kind::StoreKind;
+pub use self::backend_kind::BackendKind;
 
 /// Creates a [`Redlock`] with the default settings for one or more independent servers.
 ///
@@ -53,11 +53,11 @@ pub fn builder<Kind>(urls: impl IntoUrls<Kind>) -> Result<RedlockBuilder, Error>
     let mut builder = Redlock::builder();
     for (index, url) in urls.into_urls().iter().enumerate() {
         let at_index = |error: Error| ConfigError::new(format!("node {}: {error}", index + 1));
-        builder = match StoreKind::of(url).map_err(|error| at_index(error.into()))? {
-            StoreKind::Redis => add_redis(builder, url, index)?,
-            StoreKind::Postgres => add_postgres(builder, url).map_err(at_index)?,
-            StoreKind::MySql => add_mysql(builder, url).map_err(at_index)?,
-            StoreKind::Kubernetes => add_kubernetes(builder, url).map_err(at_index)?,
+        builder = match BackendKind::from_url(url).map_err(|error| at_index(error.into()))? {
+            BackendKind::Redis => add_redis(builder, url, index)?,
+            BackendKind::Postgres => add_postgres(builder, url).map_err(at_index)?,
+            BackendKind::MySql => add_mysql(builder, url).map_err(at_index)?,
+            BackendKind::Kubernetes => add_kubernetes(builder, url).map_err(at_index)?,
         };
     }
     Ok(builder)

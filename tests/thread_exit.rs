@@ -33,7 +33,7 @@ fn blocking_calls_in_a_destructor_of_an_ending_thread_work_or_return_an_error() 
     };
     let first = destructor("first");
     let second = destructor("second");
-    let lock = redlock.options("r");
+    let lock = redlock.lock_options("r");
     let ending = thread::spawn(move || {
         FIRST_VALUE.set(Some(OnDrop(Some(Box::new(first)))));
         drop(lock.acquire().unwrap());

@@ -88,9 +88,9 @@ pub(crate) enum Kind {
     NoPersistence,
     Appendfsync,
     Restarted,
-    DelayedWrites,
+    NonDurableCommits,
     StorageEngine,
-    SeveralPrimaries,
+    MultiPrimary,
     Memory,
     Slow,
     Clock,
@@ -148,9 +148,9 @@ impl Kind {
             | Self::NoPersistence
             | Self::Appendfsync
             | Self::Restarted
-            | Self::DelayedWrites
+            | Self::NonDurableCommits
             | Self::StorageEngine
-            | Self::SeveralPrimaries
+            | Self::MultiPrimary
             | Self::Memory
             | Self::Slow
             | Self::Clock
@@ -183,8 +183,8 @@ mod tests {
     #[test]
     fn each_risk_of_a_database_has_a_kind() {
         for (name, kind) in [
-            ("delayed_writes", Kind::DelayedWrites),
-            ("several_primaries", Kind::SeveralPrimaries),
+            ("non_durable_commits", Kind::NonDurableCommits),
+            ("multi_primary", Kind::MultiPrimary),
             ("storage_engine", Kind::StorageEngine),
         ] {
             assert_eq!(Kind::of_node_risk(name), Some(kind));

@@ -3,7 +3,7 @@
 use std::{env, fmt::Display, fs, path::Path, time::Duration};
 
 use redlocks::{
-    IntoUrls, Redlock, RedlockBuilder, StoreKind,
+    BackendKind, IntoUrls, Redlock, RedlockBuilder,
     adapter::NodeUrl,
     kubernetes::KubernetesStore,
     node::Ttl,
@@ -38,10 +38,10 @@ pub(crate) fn configs(common: &Common) -> Result<Vec<NodeConfig>, Outcome> {
     let certificates = certificates(common)?;
     let mut configs = Vec::new();
     for (index, url) in urls(common)?.iter().enumerate() {
-        let config = match StoreKind::of(url).map_err(|error| invalid_node(index, error))? {
-            StoreKind::Redis => redis_config(url, index, certificates.clone())?,
-            StoreKind::Postgres => postgres_config(url, index, certificates.clone())?,
-            StoreKind::MySql => {
+        let config = match BackendKind::from_url(url).map_err(|error| invalid_node(index, error))? {
+            BackendKind::Redis => redis_config(url, index, certificates.clone())?,
+            BackendKind::Postgres => postgres_config(url, index, certificates.clone())?,
+            BackendKind::MySql => {
                 let store =
                     mysql::store(common, url).map_err(|error| invalid_node(index, error))?;
                 NodeConfig::Records(RecordsConfig {
@@ -49,7 +49,7 @@ pub(crate) fn configs(common: &Common) -> Result<Vec<NodeConfig>, Outcome> {
                     node: RecordNode::new(store),
                 })
             }
-            StoreKind::Kubernetes => {
+            BackendKind::Kubernetes => {
                 let store =
                     KubernetesStore::open(url).map_err(|error| invalid_node(index, error))?;
                 NodeConfig::Records(RecordsConfig {

@@ -186,7 +186,7 @@ impl From<Error> for Outcome {
 /// Converts each node's response to JSON.
 pub(crate) fn responses_to_json(report: &Report) -> Value {
     let nodes = report.nodes().iter().map(|node| {
-        let answer = match node.answer() {
+        let answer = match node.response() {
             Ok(NodeResponse::Vote(Vote::Granted { .. })) => "granted",
             Ok(NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { .. }))) => {
                 "held_by_another"

@@ -84,7 +84,7 @@ impl StoredKeys {
 
     pub(crate) fn add_inspected(&mut self, status: &Status) {
         for node in status.nodes() {
-            let (token, remaining) = match node.answer() {
+            let (token, remaining) = match node.response() {
                 Ok(KeyState::Held {
                     token, remaining, ..
                 }) => (Some(token), *remaining),
@@ -92,7 +92,7 @@ impl StoredKeys {
                 _ => continue,
             };
             let key = NodeKey {
-                holder: token.map(|token| Holder::of(token, SystemTime::now())),
+                holder: token.map(|token| Holder::from_token(token, SystemTime::now())),
                 owner: token.and_then(|token| token.owner()).map(str::to_owned),
                 remaining,
                 waiting: status.waiting(),
@@ -345,10 +345,11 @@ pub(crate) fn is_foreign(resource: &Resource, holder: &Holder) -> bool {
 
 /// Whether any node has a [foreign](is_foreign) key.
 pub(crate) fn has_foreign_key(status: &Status) -> bool {
-    status.nodes().iter().any(|node| match node.answer() {
-        Ok(KeyState::Held { token, .. }) => {
-            is_foreign(status.resource(), &Holder::of(token, SystemTime::now()))
-        }
+    status.nodes().iter().any(|node| match node.response() {
+        Ok(KeyState::Held { token, .. }) => is_foreign(
+            status.resource(),
+            &Holder::from_token(token, SystemTime::now()),
+        ),
         _ => false,
     })
 }

@@ -103,7 +103,10 @@ async fn forget_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, 
 
 /// Returns the key's state on each node that stores it.
 fn keys(status: &Status) -> impl Iterator<Item = &KeyState> {
-    let answers = status.nodes().iter().filter_map(|node| node.answer().ok());
+    let answers = status
+        .nodes()
+        .iter()
+        .filter_map(|node| node.response().ok());
     answers.filter(|key| **key != KeyState::Free)
 }
 
@@ -118,7 +121,7 @@ fn check_answered(status: &Status) -> Result<(), Outcome> {
 /// every reset reached a quorum.
 fn outcome_of(redlock: &Redlock, success: &str, resets: &[admin::Reset]) -> Outcome {
     let has_failed = |reset: &&admin::Reset| {
-        let answered = reset.nodes().iter().filter(|node| node.answer().is_ok());
+        let answered = reset.nodes().iter().filter(|node| node.response().is_ok());
         answered.count() < redlock.quorum().majority()
     };
     let outcome = if let Some(failed) = resets.iter().find(has_failed) {
@@ -131,7 +134,7 @@ fn outcome_of(redlock: &Redlock, success: &str, resets: &[admin::Reset]) -> Outc
     let nodes = resets
         .iter()
         .flat_map(admin::Reset::nodes)
-        .map(|node| match node.answer() {
+        .map(|node| match node.response() {
             Ok(token) => json!({
                 "node": node.label(),
                 "removed": token.is_some(),

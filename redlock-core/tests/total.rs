@@ -56,7 +56,7 @@ proptest! {
         let drift = Drift::new(factor, constant).expect("a factor below 1");
         let timing = Timing::new(drift).grace(grace);
         let validity = timing.validity(ttl);
-        prop_assert!(timing.longest_key_life(ttl) >= timing.key_ttl(ttl).get());
+        prop_assert!(timing.max_key_lifetime(ttl) >= timing.key_ttl(ttl).get());
         prop_assert!(timing.key_ttl(ttl) >= ttl && validity <= ttl.get());
         let Ok(Some(schedule)) = renewal.schedule(ttl, timing, node_timeout) else {
             prop_assert_ne!(renewal, Renewal::default(), "the default always works");

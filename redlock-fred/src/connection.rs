@@ -25,7 +25,7 @@ impl FredConnection {
 }
 
 impl Connection for FredConnection {
-    const SENDS_ONCE: bool = true;
+    const AT_MOST_ONCE: bool = true;
 
     async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
         let link = &self.link;

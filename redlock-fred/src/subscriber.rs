@@ -139,7 +139,7 @@ impl FredSubscriber {
     fn send(&self, name: &'static str, arguments: Vec<String>) -> Answer {
         let connection = self.connection.clone();
         Box::pin(async move {
-            let mut command = Command::new(name).to_server_of(connection.link.client().id());
+            let mut command = Command::new(name).route_by_key(connection.link.client().id());
             for argument in arguments {
                 command = command.arg(argument);
             }

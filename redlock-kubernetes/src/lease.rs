@@ -9,7 +9,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use redlock_records::{OldRecord, Record, RecordHolder, RecordKey, StoreTime};
+use redlock_records::{Record, RecordHolder, RecordKey, StoreTime, VersionedRecord};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -88,7 +88,7 @@ impl Lease {
 ///
 /// Updates include the UID because, given only a stale `resourceVersion`, the server would recreate
 /// a Lease that has since been deleted.
-pub(crate) fn replacement(old: Option<&OldRecord>, new: &Record, now: StoreTime) -> Value {
+pub(crate) fn replacement(old: Option<&VersionedRecord>, new: &Record, now: StoreTime) -> Value {
     let version = old.and_then(|old| old.version()?.split_once(' '));
     let (uid, resource_version) = version.unzip();
     json!({

@@ -6,7 +6,7 @@ use redlock_core::{
     FailureKind, Fence, NodeError, Operation, Request, Resource, ResourceSet, Token, Ttl,
 };
 
-use crate::{OldRecord, Record, RecordKey, Snapshot, StoreTime};
+use crate::{Record, RecordKey, Snapshot, StoreTime, VersionedRecord};
 
 pub(crate) const TTL: Duration = Duration::from_secs(10);
 
@@ -34,9 +34,9 @@ impl Table {
         )
     }
 
-    pub(crate) fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> bool {
+    pub(crate) fn compare_and_swap(&mut self, old: Option<&VersionedRecord>, new: &Record) -> bool {
         let current = self.records.get(&new.key).map(|record| &*record.data);
-        let is_unchanged = current == old.map(OldRecord::data);
+        let is_unchanged = current == old.map(VersionedRecord::data);
         if is_unchanged {
             self.records.insert(new.key.clone(), new.clone());
         }

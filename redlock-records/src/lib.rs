@@ -25,5 +25,7 @@ pub use time::StoreTime;
 #[cfg(feature = "node")]
 pub use {
     node::RecordNode,
-    store::{OldRecord, Record, RecordConnection, RecordHolder, RecordKey, RecordStore, Snapshot},
+    store::{
+        Record, RecordConnection, RecordHolder, RecordKey, RecordStore, Snapshot, VersionedRecord,
+    },
 };

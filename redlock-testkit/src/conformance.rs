@@ -100,7 +100,7 @@ pub trait Subject: Send + Sync {
     }
 
     /// Opens a node that is connected to a different, independent server.
-    async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {
+    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Lacking> {
         Err(Lacking::because("the subject has only one server"))
     }
 
@@ -137,7 +137,7 @@ pub trait Subject: Send + Sync {
     }
 
     /// Clears any state that nodes have cached on the server, such as scripts.
-    async fn forget_prepared(&self) -> Result<(), Lacking> {
+    async fn flush_script_cache(&self) -> Result<(), Lacking> {
         Err(Lacking::because("the node caches nothing on the server"))
     }
 

@@ -180,7 +180,7 @@ mod tests {
         };
         assert!(matches!(
             listing.next(),
-            Some(Err(ListingError::Refused(error))) if is_fork(&error)
+            Some(Err(ListingError::CannotBlock(error))) if is_fork(&error)
         ));
         assert!(listing.next().is_none());
         refused(Guard::new(other, &child).release().unwrap_err());

@@ -19,9 +19,9 @@ pub use guard::{FencedGuard, Guard};
 pub use leadership::{Election, Leadership, Term};
 pub use lock::Lock;
 pub use loss::LossSignal;
-pub use recipes::{Once, RwLock, Semaphore};
+pub use recipes::{Job, RwLock, Semaphore};
 pub use redlock::Redlock;
-pub use reentrant::{Reentrant, ReentrantGuard};
+pub use reentrant::{ReentrantGuard, ReentrantLock};
 
 /// Creates a blocking [`Redlock`] with the default settings for one or more independent servers.
 ///

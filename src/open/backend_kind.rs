@@ -5,7 +5,7 @@ use redlock_core::ConfigError;
 /// A backend that can be selected by URL. Public only for the CLI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(hidden)]
-pub enum StoreKind {
+pub enum BackendKind {
     /// Redis or Valkey.
     Redis,
     /// PostgreSQL.
@@ -16,14 +16,14 @@ pub enum StoreKind {
     Kubernetes,
 }
 
-impl StoreKind {
+impl BackendKind {
     /// Returns the backend for a URL, even if its Cargo feature is disabled.
     ///
     /// # Errors
     ///
     /// Returns [`ConfigError`] if the scheme is unknown. The message lists the schemes this build
     /// supports, but omits the unknown one because it could be part of a password.
-    pub fn of(url: &str) -> Result<Self, ConfigError> {
+    pub fn from_url(url: &str) -> Result<Self, ConfigError> {
         let (scheme, _) = url.split_once("://").unwrap_or_default();
         match scheme {
             "postgres" | "postgresql" => Ok(Self::Postgres),

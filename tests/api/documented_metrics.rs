@@ -126,7 +126,7 @@ fn errors_in_queries_are_found() {
         [""; 0]
     );
     assert_eq!(errors("redlock_lost"), ["unknown metric redlock_lost"]);
-    assert_eq!(errors("redlock_held_bucket").len(), 1);
+    assert_eq!(errors("redlock_locks_held_bucket").len(), 1);
     assert_eq!(
         errors("redlock_wait_seconds").len(),
         1,

@@ -36,7 +36,7 @@ macro_rules! one_liners {
 one_liners! { redlock:
     lock_acquire: redlock.lock("a").acquire() => _,
     lock_try_acquire: redlock.lock("a").fenced().try_acquire() => Some(_),
-    lock_try_acquire_as: redlock.lock("a").try_acquire_as(token()) => Some(_),
+    lock_try_acquire_as: redlock.lock("a").try_acquire_with_token(token()) => Some(_),
     lock_run: redlock.lock("a").run(async |_| work().await) => 7,
     lock_try_run: redlock.lock("a").try_run(async |_| work().await) => Some(7),
     reentrant_acquire: redlock.lock("a").reentrant().acquire() => _,
@@ -54,7 +54,7 @@ one_liners! { redlock:
     current_leader: redlock.leader("a").current_leader() => None,
     leader_run_with_shutdown: redlock
         .leader("a")
-        .run_with_shutdown(sleep(SECOND), async |term| term.shutdown().await) => (),
+        .run_with_shutdown(sleep(SECOND), async |term| term.shutdown_requested().await) => (),
 }
 
 #[tokio::test(start_paused = true)]

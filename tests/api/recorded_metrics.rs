@@ -61,7 +61,7 @@ async fn scenario(observer: Arc<dyn Observer>) {
     assert!(redlock.flush(FLUSH_LIMIT).await);
     let election = redlock.leader("job:42");
     election
-        .run_with_shutdown(sleep(MS), async |term| term.shutdown().await)
+        .run_with_shutdown(sleep(MS), async |term| term.shutdown_requested().await)
         .await
         .unwrap();
     let job = redlock.once("job:42", 1, 1_000 * MS);
@@ -177,24 +177,21 @@ fn check_default_metrics(recorded: &BTreeMap<String, Recorded>) {
             .copied()
             .unwrap_or_else(|| panic!("{name} {labels:?}: {series:?}"))
     };
-    assert_eq!(sum("redlock_held", &[]), 0.0);
+    assert_eq!(sum("redlock_locks_held", &[]), 0.0);
     assert_eq!(sum("redlock_leader", &[]), 0.0);
     assert_eq!(sum("redlock_waiters", &[]), 0.0);
     assert_eq!(sum("redlock_attempts_total", &["granted"]), 3.0);
     assert_eq!(sum("redlock_jobs_total", &["ran"]), 1.0);
     assert_eq!(sum("redlock_jobs_total", &["skipped"]), 1.0);
-    assert_eq!(sum("redlock_failures_total", &["contended"]), 1.0);
-    assert_eq!(sum("redlock_failures_total", &["unavailable"]), 1.0);
+    assert_eq!(sum("redlock_acquire_failures_total", &["contended"]), 1.0);
+    assert_eq!(sum("redlock_acquire_failures_total", &["unavailable"]), 1.0);
     assert_eq!(sum("redlock_losses_total", &["expired"]), 1.0);
     assert_eq!(sum("redlock_restored_keys_total", &["b"]), 1.0);
     assert_eq!(
         sum("redlock_warnings_total", &["a", "no_notifications"]),
         1.0
     );
-    assert_eq!(
-        sum("redlock_warnings_total", &["b", "volatile_server"]),
-        1.0
-    );
+    assert_eq!(sum("redlock_warnings_total", &["b", "no_persistence"]), 1.0);
     assert_eq!(
         sum("redlock_extensions_total", &["holder", "extended"]),
         1.0
@@ -230,7 +227,10 @@ fn the_resource_label_has_the_value_of_the_function() {
         }
     }
     assert_eq!(
-        recorded["redlock_held"].series.keys().collect::<Vec<_>>(),
+        recorded["redlock_locks_held"]
+            .series
+            .keys()
+            .collect::<Vec<_>>(),
         [&["job"]]
     );
 }

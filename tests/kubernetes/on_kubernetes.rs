@@ -178,7 +178,7 @@ async fn an_election_waits_for_a_role_that_comes_late() {
         server.allow_only(&["get", "create", "update"]).unwrap();
         wait_until("there is a leader", async || election.is_leader()).await;
     };
-    let ended = election.run_with_shutdown(grant, async |term| term.shutdown().await);
+    let ended = election.run_with_shutdown(grant, async |term| term.shutdown_requested().await);
     ended.await.unwrap();
 }
 
@@ -331,9 +331,9 @@ async fn a_lock_survives_a_stall_of_etcd() {
     let guard = lock.renewal(Renewal::every(1_000 * MS)).await.unwrap();
     server.stop_etcd();
     sleep(7_000 * MS).await;
-    let after_stall = guard.lease().until();
+    let after_stall = guard.lease().valid_until();
     server.cont();
-    let is_renewed = async || guard.lease().until() > after_stall;
+    let is_renewed = async || guard.lease().valid_until() > after_stall;
     wait_until("the lock is renewed", is_renewed).await;
     guard.check().unwrap();
 }

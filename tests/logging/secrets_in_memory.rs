@@ -43,7 +43,7 @@ async fn events_show_no_token() {
     };
     let election = redlock.leader("l").progress_timeout(10 * SECOND);
     election
-        .run_with_shutdown(outage, async |term| term.shutdown().await)
+        .run_with_shutdown(outage, async |term| term.shutdown_requested().await)
         .await
         .unwrap();
 
@@ -66,7 +66,7 @@ async fn events_show_no_token() {
         "NodeFailed {",
         "ReleaseFinished {",
         "Released {",
-        "VolatileServer {",
+        "NoPersistence {",
         "WaitFinished {",
         "WaitStarted",
         "lock acquired",
@@ -221,7 +221,7 @@ async fn errors_of_fencing_and_settings_show_no_token() {
     assert!(redlock.flush(FLUSH_LIMIT).await);
 
     for node in &setup.nodes {
-        node.inner().forget_counter(&Resource::new("r").unwrap());
+        node.inner().clear_counter(&Resource::new("r").unwrap());
         node.inner().step_clock_back(40 * 24 * 3600 * SECOND);
     }
     setup.transcript.result(&lock.await);

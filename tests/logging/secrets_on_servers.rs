@@ -437,7 +437,7 @@ impl Search {
         if let Err(error) = node.subscribe_to(&resource, None).await {
             self.transcript.error(&error);
         }
-        self.use_cache(&ServerCache::on(node.clone())).await;
+        self.use_cache(&ServerCache::from_node(node.clone())).await;
 
         let builder = self.with_settings(Redlock::builder().node(node.clone()));
         self.transcript.debug(&builder);

@@ -178,10 +178,10 @@ async fn unsafe_settings_are_risks_that_a_strict_node_rejects() {
     let server = options.start().unwrap();
     for (change, expected) in [
         ("DO 0", &[][..]),
-        ("SET GLOBAL sync_binlog = 0", &["delayed_writes"]),
+        ("SET GLOBAL sync_binlog = 0", &["non_durable_commits"]),
         (
             "SET GLOBAL sync_binlog = 1, GLOBAL innodb_flush_log_at_trx_commit = 2",
-            &["delayed_writes"],
+            &["non_durable_commits"],
         ),
         (
             "SET GLOBAL innodb_flush_log_at_trx_commit = 1; ALTER TABLE redlocks ENGINE = MyISAM",

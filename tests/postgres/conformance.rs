@@ -117,7 +117,7 @@ impl Subject for OnPostgres {
         Arc::new((self.open)(&url, name))
     }
 
-    async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {
+    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Lacking> {
         let other = self.other.get_or_init(|| Postgres::start().unwrap());
         Ok(Arc::new((self.open)(&other.url(), &self.name)))
     }

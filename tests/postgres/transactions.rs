@@ -100,7 +100,11 @@ async fn a_waiter_gets_a_released_lock_after_the_commit() {
     let redlock = builder().node(node.clone()).key_prefix("app:");
     let redlock = redlock.build().unwrap();
     let lock = redlock.lock("r");
-    let guard = lock.try_acquire_as(token("mine")).await.unwrap().unwrap();
+    let guard = lock
+        .try_acquire_with_token(token("mine"))
+        .await
+        .unwrap()
+        .unwrap();
     let transaction = begin(&server, "READ COMMITTED").await;
     assert!(pin(&transaction, &node, "app:r").await.unwrap());
     assert!(guard.release().await.is_released());

@@ -369,7 +369,7 @@ async fn delayed_writes_cause_a_warning_and_the_strict_setting_rejects_them() {
             !strict
                 .info()
                 .risks()
-                .any(|(kind, _)| kind == "delayed_writes")
+                .any(|(kind, _)| kind == "non_durable_commits")
         );
     }
 }

@@ -42,7 +42,7 @@ fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
     let ttl = random.between(MS * 50, MS * 500);
     let cluster = SimCluster::new(&sim, [3, 5][index(random, 2)]);
     cluster.network(Network {
-        longest_latency: ttl / 20,
+        max_latency: ttl / 20,
         lose_reply: 0.02,
         ..Network::default()
     });
@@ -64,7 +64,7 @@ fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
         };
         for node in nodes {
             let (node, crashed) = (node.clone(), node.clone());
-            sim.at(start, move || node.crash_and_forget());
+            sim.at(start, move || node.crash_with_data_loss());
             sim.at(end, move || crashed.restart());
         }
     }

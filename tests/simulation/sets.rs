@@ -244,10 +244,10 @@ impl Task {
 
 fn network(random: &SimRandom, ttl: Duration) -> Network {
     Network {
-        shortest_latency: MS / 10,
-        longest_latency: random.between(MS / 5, ttl / 50),
+        min_latency: MS / 10,
+        max_latency: random.between(MS / 5, ttl / 50),
         spikes: if random.chance(0.5) { 0.02 } else { 0.0 },
-        longest_spike: ttl,
+        max_spike: ttl,
         connections: 1 + index(random, 2),
         lose_request: if random.chance(0.3) { 0.02 } else { 0.0 },
         lose_reply: if random.chance(0.3) { 0.02 } else { 0.0 },
@@ -278,7 +278,7 @@ fn schedule_faults(
             0 => {
                 sim.at(start, move || match persistence {
                     Persistence::On => node.crash(),
-                    Persistence::Off => node.crash_and_forget(),
+                    Persistence::Off => node.crash_with_data_loss(),
                 });
                 sim.at(until, move || failed.restart());
             }

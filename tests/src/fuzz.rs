@@ -73,12 +73,12 @@ pub fn replies(input: &[u8]) {
         match call.to_ascii_lowercase() {
             b'a' => check_error(node.call(&request(acquire)).await),
             b'd' => {
-                let node = node.durable(Durability::written(1, SECOND)).unwrap();
+                let node = node.durable(Durability::persisted(1, SECOND)).unwrap();
                 check_error(node.call(&request(acquire)).await);
             }
             b'e' => check_error(node.call(&request(Operation::Extend { ttl })).await),
             b'f' => check_error(redlock.lock("r").fenced().await),
-            b'g' => check_error(ServerCache::on(node).read("r").await),
+            b'g' => check_error(ServerCache::from_node(node).read("r").await),
             b'i' => check_error(redlock.is_locked("r").await),
             b'l' => redlock.list("").unwrap().map(check_error).collect().await,
             b'm' => check_error(redlock.lock_all(["r", "s"]).await),

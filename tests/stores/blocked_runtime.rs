@@ -244,7 +244,7 @@ fn a_frozen_process_loses_its_lock_and_notices(kind: Kind) {
         .unwrap();
     kill_process(Pid::from_child(&program), Signal::STOP).unwrap();
     let other = redlocks::blocking::open(store.url()).unwrap();
-    let guard = other.options("job").timeout(LONG).acquire();
+    let guard = other.lock_options("job").timeout(LONG).acquire();
     kill_process(Pid::from_child(&program), Signal::CONT).unwrap();
     assert!(guard.unwrap().is_valid());
     let error = String::from_utf8(program.wait_with_output().unwrap().stderr).unwrap();

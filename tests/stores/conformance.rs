@@ -84,7 +84,7 @@ impl Subject for OnStore {
         }
     }
 
-    async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {
+    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Lacking> {
         Ok(open(&self.other.get_or_init(|| self.kind.start()).url()))
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use redlocks::{
-    Redlock, StoreKind,
+    BackendKind, Redlock,
     kubernetes::KubernetesStore,
     mysql::MySqlStore,
     node::LockNode,
@@ -16,19 +16,19 @@ pub(crate) use redlocks_tests::patient::{HOUR, LONG, MS, builder, wait_until};
 
 /// The node that `redlocks::open` would create.
 pub(crate) fn default_node(url: &str) -> Arc<dyn LockNode> {
-    match StoreKind::of(url).unwrap() {
-        StoreKind::Redis => Arc::new(RedisNode::open(url).unwrap()),
-        StoreKind::Postgres => Arc::new(PostgresNode::open(url).unwrap()),
-        StoreKind::MySql => Arc::new(RecordNode::new(MySqlStore::open(url).unwrap())),
-        StoreKind::Kubernetes => Arc::new(RecordNode::new(KubernetesStore::open(url).unwrap())),
+    match BackendKind::from_url(url).unwrap() {
+        BackendKind::Redis => Arc::new(RedisNode::open(url).unwrap()),
+        BackendKind::Postgres => Arc::new(PostgresNode::open(url).unwrap()),
+        BackendKind::MySql => Arc::new(RecordNode::new(MySqlStore::open(url).unwrap())),
+        BackendKind::Kubernetes => Arc::new(RecordNode::new(KubernetesStore::open(url).unwrap())),
     }
 }
 
 /// A node with timeouts that are longer than a healthy server takes on a busy machine.
 pub(crate) fn open(url: &str) -> Arc<dyn LockNode> {
-    match StoreKind::of(url).unwrap() {
-        StoreKind::Redis => Arc::new(patient(RedisNode::open(url).unwrap())),
-        StoreKind::Postgres => {
+    match BackendKind::from_url(url).unwrap() {
+        BackendKind::Redis => Arc::new(patient(RedisNode::open(url).unwrap())),
+        BackendKind::Postgres => {
             let config = PostgresConfig::new(url).unwrap();
             let config = config.connect_timeout(LONG).response_timeout(LONG);
             Arc::new(PostgresNode::new(config).unwrap())

@@ -102,7 +102,11 @@ async fn one_command_frees_a_stuck_semaphore_or_writer(kind: Kind) {
     let _writer = stuck.rw_lock("stock").write().await.unwrap();
     // Other data with the same name must not hide the semaphore.
     let token = redlocks::node::Token::from_bytes("a cached page").unwrap();
-    let _cached = stuck.lock("render").try_acquire_as(token).await.unwrap();
+    let _cached = stuck
+        .lock("render")
+        .try_acquire_with_token(token)
+        .await
+        .unwrap();
     until_shown(&urls, &["status", "render"], "2 permits held").await;
     for name in ["render", "stock"] {
         until_shown(&urls, &["reset", name], "removed every holder's lock").await;

@@ -40,7 +40,7 @@ fn doctor_shows_all_risks_and_the_strict_setting_rejects_them() {
         &report,
         "risk [storage-engine]: the server can lose held locks",
     );
-    assert_contains(&report, "risk [delayed-writes]");
+    assert_contains(&report, "risk [non-durable-commits]");
     let strict = run(url, &["doctor", "--strict"], 1);
     assert_contains(&strict.stdout, "problem [rejected]");
     let rejected = run(url, &["lock", "b", "10m", "--strict"], 3);

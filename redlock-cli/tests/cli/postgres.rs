@@ -39,7 +39,10 @@ fn delayed_writes_are_a_risk_that_the_strict_setting_rejects() {
     let options = PostgresOptions::new().set("synchronous_commit", "off");
     let server = options.start().unwrap();
     let url = &server.url();
-    assert_contains(&run(url, &["doctor"], 0).stdout, "risk [delayed-writes]");
+    assert_contains(
+        &run(url, &["doctor"], 0).stdout,
+        "risk [non-durable-commits]",
+    );
     let strict = run(url, &["doctor", "--strict"], 1);
     assert_contains(&strict.stdout, "problem [rejected]");
     let rejected = run(url, &["lock", "a", "10m", "--strict"], 3);

@@ -43,20 +43,20 @@ impl Acquisition {
         let resources = &self.spec.resources;
         let shared = nodes.warned.long_waits.get::<LongWaits>(resources.first());
         let has_warned = &shared.has_warned;
-        let mut time = LONG_WAIT;
+        let mut elapsed = LONG_WAIT;
         while self.spec.trace.is_on() || !has_warned.load(Ordering::Relaxed) {
             let holder = self.recent_holder(&shared).await;
             let holder = holder.as_ref();
-            let held_for = holder.and_then(Holder::held_for).unwrap_or(time);
+            let held_for = holder.and_then(Holder::held_for).unwrap_or(elapsed);
             let looks_wrong = self.may_warn() && held_for >= self.spec.expected_hold;
             let kind = EventKind::LongWait {
-                time,
+                elapsed,
                 holder,
                 is_warning: looks_wrong && !has_warned.swap(true, Ordering::Relaxed),
             };
             nodes.observers.emit(resources, None, kind);
             self.sleep(LONG_WAIT).await;
-            time = time.saturating_add(LONG_WAIT);
+            elapsed = elapsed.saturating_add(LONG_WAIT);
         }
         pending().await
     }

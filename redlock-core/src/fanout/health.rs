@@ -95,11 +95,11 @@ impl Nodes {
         let since = health.since(affected).unwrap_or(now);
         health.failing_since.insert(affected, since);
         health.last_failure = now;
-        let time = now.since(since);
-        if time.is_zero() || error.kind() != FailureKind::TimedOut {
+        let elapsed = now.since(since);
+        if elapsed.is_zero() || error.kind() != FailureKind::TimedOut {
             health.cause = Some(error.clone());
         }
-        if health.is_reported || time < SHORTEST_OUTAGE || now < health.next_report_at {
+        if health.is_reported || elapsed < SHORTEST_OUTAGE || now < health.next_report_at {
             return;
         }
         health.is_reported = true;
@@ -108,7 +108,7 @@ impl Nodes {
         drop(all);
         let warning = Warning::FailingNode {
             label: Arc::clone(&self.labels[index]),
-            time,
+            elapsed,
             error,
         };
         self.observers.notify(Observer::warning, &warning);
@@ -131,7 +131,7 @@ impl Nodes {
             drop(all);
             let event = NodeRecovered {
                 label: &self.labels[index],
-                time: self.now().since(since),
+                elapsed: self.now().since(since),
             };
             self.observers.notify(Observer::node_recovered, &event);
         }

@@ -30,7 +30,7 @@ pub(crate) async fn adopt(
     let started = nodes.now();
     // Limit the validity to one TTL. A later expiry must have been measured with another clock.
     let latest = started.after(settings.timing.validity(lease.ttl()));
-    let until = lease.until().map(|until| until.min(latest));
+    let until = lease.valid_until().map(|until| until.min(latest));
     let held = HeldLock::resume(nodes.quorum, settings.timing, settings.ttl, started, until);
     let held = held.with_fence(lease.fence());
     let state = GuardState::new(locks, &Arc::new(id), held, settings, started);

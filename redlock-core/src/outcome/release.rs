@@ -23,7 +23,7 @@ impl Release {
 
     /// Returns `true` if the lock was still held and a quorum of nodes released it.
     ///
-    /// Note that this returns `false` when [`hold_at_least`](crate::Lock::hold_at_least) defers the
+    /// Note that this returns `false` when [`min_hold`](crate::Lock::min_hold) defers the
     /// release.
     pub fn is_released(&self) -> bool {
         self.outcome == ReleaseOutcome::Released
@@ -68,7 +68,7 @@ impl fmt::Display for Release {
             ReleaseOutcome::TakenByAnother => {
                 write!(f, "{resources:?} had been taken by another client")?;
             }
-            ReleaseOutcome::Kept => {
+            ReleaseOutcome::Deferred => {
                 return write!(
                     f,
                     "{resources:?} remains held until its minimum hold time elapses"

@@ -102,12 +102,12 @@ impl Report {
         self.nodes.get_or_init(|| {
             let responses = self.responses.iter().enumerate();
             responses
-                .map(|(node, response)| self.answer(node, response))
+                .map(|(node, response)| self.response(node, response))
                 .collect()
         })
     }
 
-    fn answer(&self, node: usize, response: NodeResponse) -> NodeResult<NodeResponse> {
+    fn response(&self, node: usize, response: NodeResponse) -> NodeResult<NodeResponse> {
         let label = Arc::clone(&self.labels[node]);
         let answer = match self.errors.iter().find(|(failed, _)| *failed == node) {
             Some((_, error)) => Err(error.clone()),

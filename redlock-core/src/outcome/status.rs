@@ -79,7 +79,7 @@ impl Status {
     }
 
     fn count(&self, matches: impl Fn(&KeyState) -> bool) -> usize {
-        let states = self.nodes.iter().filter_map(|node| node.answer().ok());
+        let states = self.nodes.iter().filter_map(|node| node.response().ok());
         states.filter(|state| matches(state)).count()
     }
 }
@@ -95,7 +95,7 @@ impl<T> NodeResult<T> {
     /// # Errors
     ///
     /// Returns the node's error if the request failed.
-    pub const fn answer(&self) -> Result<&T, &NodeError> {
+    pub const fn response(&self) -> Result<&T, &NodeError> {
         self.answer.as_ref()
     }
 

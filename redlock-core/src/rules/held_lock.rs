@@ -286,7 +286,7 @@ impl HeldLock {
             };
         }
         let reason = match reason {
-            LossReason::Expired if self.is_at_max_hold() => LossReason::HeldTooLong,
+            LossReason::Expired if self.is_at_max_hold() => LossReason::MaxHoldExceeded,
             reason => reason,
         };
         let Some(release) = self.finish() else {

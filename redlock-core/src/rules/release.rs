@@ -13,9 +13,9 @@ pub enum ReleaseOutcome {
     Expired,
     /// The lock had already expired, and another client has acquired it on at least one node.
     TakenByAnother,
-    /// The nodes will keep the lock until its [minimum hold time](crate::Lock::hold_at_least) has
+    /// The nodes will keep the lock until its [minimum hold time](crate::Lock::min_hold) has
     /// elapsed.
-    Kept,
+    Deferred,
     /// Too few nodes responded to determine the outcome. Failed requests are retried in the
     /// background, and if a node stays unreachable, its key expires after the TTL.
     Unknown,
@@ -28,7 +28,7 @@ impl ReleaseOutcome {
             Self::Released => "released",
             Self::Expired => "expired",
             Self::TakenByAnother => "taken_by_another",
-            Self::Kept => "kept",
+            Self::Deferred => "deferred",
             Self::Unknown => "unknown",
         }
     }

@@ -21,7 +21,7 @@ pub struct Holder {
 impl Holder {
     /// Describes the holder of `token`. `now` is the current time on the local clock.
     #[must_use]
-    pub fn of(token: &Token, now: SystemTime) -> Self {
+    pub fn from_token(token: &Token, now: SystemTime) -> Self {
         let mut holder = Self {
             fingerprint: token.fingerprint(),
             name: token.holder_name().map(Arc::from),
@@ -114,12 +114,12 @@ mod tests {
             (random.clone(), None, "an unnamed client"),
         ] {
             let now = since + Duration::from_secs(3 * 86_400 + 5);
-            assert_eq!(Holder::of(&token, now).to_string(), expected);
+            assert_eq!(Holder::from_token(&token, now).to_string(), expected);
             assert_eq!(token.owner(), owner);
             assert!(token.as_bytes().starts_with(random.as_bytes()));
             assert!(token.fingerprint().notifies_waiters());
         }
-        let clock_is_behind = Holder::of(&stamped(None), SystemTime::UNIX_EPOCH);
+        let clock_is_behind = Holder::from_token(&stamped(None), SystemTime::UNIX_EPOCH);
         assert_eq!(clock_is_behind.held_for(), None);
     }
 

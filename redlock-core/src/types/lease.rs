@@ -29,7 +29,7 @@ pub struct Lease {
     token: Token,
     ttl: Ttl,
     validity: Duration,
-    until: Option<Moment>,
+    valid_until: Option<Moment>,
     fence: Option<Fence>,
     lost: Option<LossReason>,
 }
@@ -43,7 +43,7 @@ impl Lease {
             token,
             ttl,
             validity: Duration::ZERO,
-            until: None,
+            valid_until: None,
             fence: None,
             lost: None,
         }
@@ -51,9 +51,9 @@ impl Lease {
 
     /// Sets the remaining validity and the expiry time.
     #[must_use]
-    pub(crate) const fn with_validity(mut self, validity: Duration, until: Moment) -> Self {
+    pub(crate) const fn with_validity(mut self, validity: Duration, valid_until: Moment) -> Self {
         self.validity = validity;
-        self.until = Some(until);
+        self.valid_until = Some(valid_until);
         self
     }
 
@@ -107,8 +107,8 @@ impl Lease {
 
     /// Returns when the lock will expire unless extended, according to this process's clock.
     /// Returns `None` if the lease came from another process.
-    pub const fn until(&self) -> Option<Moment> {
-        self.until
+    pub const fn valid_until(&self) -> Option<Moment> {
+        self.valid_until
     }
 
     /// Returns why the lock was lost, if that happened before the lease was taken from its guard.
@@ -144,7 +144,9 @@ pub enum LossReason {
     QuorumLost,
     /// The lock reached its [maximum hold time](crate::Lock::max_hold).
     #[display("it reached its maximum hold time")]
-    HeldTooLong,
+    // Serialized leases keep this name so that other versions can parse them.
+    #[cfg_attr(feature = "serde", serde(rename = "held_too_long"))]
+    MaxHoldExceeded,
     /// The leader did not report [progress](crate::Election::progress_timeout) in time.
     #[display("its holder reported no progress")]
     NoProgress,
@@ -156,7 +158,7 @@ impl LossReason {
         match self {
             Self::Expired => "expired",
             Self::QuorumLost => "quorum_lost",
-            Self::HeldTooLong => "held_too_long",
+            Self::MaxHoldExceeded => "max_hold_exceeded",
             Self::NoProgress => "no_progress",
         }
     }
@@ -268,18 +270,21 @@ mod tests {
         assert_eq!(lease.resource().as_str(), "a");
         assert_eq!(lease.token().as_bytes(), b"abc");
         assert_eq!(lease.ttl(), ttl(1500));
-        assert_eq!((lease.validity(), lease.until()), (Duration::ZERO, None));
+        assert_eq!(
+            (lease.validity(), lease.valid_until()),
+            (Duration::ZERO, None)
+        );
 
         let lease = lease.with_validity(900 * MS, at(7000));
         assert_eq!(
-            (lease.validity(), lease.until()),
+            (lease.validity(), lease.valid_until()),
             (900 * MS, Some(at(7000)))
         );
         assert_eq!(lease.earlier_loss(), None);
 
         let lease = lease.into_lost(LossReason::QuorumLost);
         assert_eq!(
-            (lease.validity(), lease.until()),
+            (lease.validity(), lease.valid_until()),
             (Duration::ZERO, Some(at(7000)))
         );
         assert_eq!(lease.earlier_loss(), Some(LossReason::QuorumLost));
@@ -314,11 +319,14 @@ mod tests {
                 let json = to_json(&lease);
                 assert!(!json.contains("lost"), "{json}");
                 let copy = from_json(&json);
-                assert_eq!((copy.until(), copy.fence()), (None, Some(Fence::new(7))));
+                assert_eq!(
+                    (copy.valid_until(), copy.fence()),
+                    (None, Some(Fence::new(7)))
+                );
                 assert_eq!(
                     copy,
                     Lease {
-                        until: None,
+                        valid_until: None,
                         ..lease
                     }
                 );
@@ -330,7 +338,7 @@ mod tests {
             for (reason, text) in [
                 (LossReason::Expired, "expired"),
                 (LossReason::QuorumLost, "quorum_lost"),
-                (LossReason::HeldTooLong, "held_too_long"),
+                (LossReason::MaxHoldExceeded, "held_too_long"),
             ] {
                 let json = to_json(&lease(b"t").into_lost(reason));
                 assert!(json.contains(&format!(r#""lost":"{text}""#)), "{json}");

@@ -71,7 +71,7 @@ impl Ticket {
     #[must_use]
     pub fn fingerprint(self) -> Fingerprint {
         // The lowest bit tells waiters to expect a notification.
-        Fingerprint::new(Fingerprint::of(self.to_value().as_bytes()).bits() | 1)
+        Fingerprint::new(Fingerprint::from_token(self.to_value().as_bytes()).bits() | 1)
     }
 
     /// Returns the value to store in a reserved key, for backends that store reservations in place

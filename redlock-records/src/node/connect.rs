@@ -83,7 +83,7 @@ impl Logins {
         self.unanswered.record_success();
         match &result {
             Ok(_) => self.held_against_host.record_success(),
-            Err(error) if self.store.is_held_against_host(error) => {
+            Err(error) if self.store.counts_toward_host_block(error) => {
                 self.held_against_host
                     .record_failure(started, paused_after(error));
             }

@@ -11,7 +11,7 @@ use tokio::{
 
 use super::*;
 use crate::{
-    OldRecord, Record, RecordKey, Snapshot,
+    Record, RecordKey, Snapshot, VersionedRecord,
     fixtures::{Table, acquire, request},
 };
 
@@ -94,7 +94,7 @@ impl RecordStore for Address {
         }
     }
 
-    fn is_held_against_host(&self, error: &NodeError) -> bool {
+    fn counts_toward_host_block(&self, error: &NodeError) -> bool {
         error.kind() == FailureKind::Misconfigured
     }
 }
@@ -107,13 +107,17 @@ impl RecordConnection for Server {
         Ok(locked(&self.table).read(keys))
     }
 
-    async fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> Result<bool> {
+    async fn compare_and_swap(
+        &mut self,
+        old: Option<&VersionedRecord>,
+        new: &Record,
+    ) -> Result<bool> {
         sleep(ROUND_TRIP).await;
         if self.receive().await? == Health::Contended {
             return Ok(false);
         }
         self.commit().await;
-        Ok(locked(&self.table).swap(old, new))
+        Ok(locked(&self.table).compare_and_swap(old, new))
     }
 
     async fn keys(&mut self, _: Option<&RecordKey>, _: u32) -> Result<Vec<RecordKey>> {

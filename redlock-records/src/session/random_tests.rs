@@ -247,7 +247,11 @@ impl RecordConnection for Connection {
         self.send(move |table| table.read(&keys)).await
     }
 
-    async fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> Result<bool> {
+    async fn compare_and_swap(
+        &mut self,
+        old: Option<&VersionedRecord>,
+        new: &Record,
+    ) -> Result<bool> {
         let old = old.cloned();
         let new = new.clone();
         let flaw = self.flaw;
@@ -256,7 +260,7 @@ impl RecordConnection for Connection {
                 table.records.insert(new.key.clone(), new);
                 return true;
             }
-            table.swap(old.as_ref(), &new)
+            table.compare_and_swap(old.as_ref(), &new)
         })
         .await
     }

@@ -19,13 +19,13 @@ use super::{Address, ClientError, Connector, Opened, ServerAddress, SharedConnec
 /// Once authentication has succeeded, this wrapper therefore reports subsequent failures as
 /// transient.
 #[derive(derive_more::Debug)]
-#[debug("ChangingLogin")]
-pub struct ChangingLogin<C> {
+#[debug("RotatingCredentials")]
+pub struct RotatingCredentials<C> {
     connector: SharedConnector<C>,
     has_worked: AtomicBool,
 }
 
-impl<C> ChangingLogin<C> {
+impl<C> RotatingCredentials<C> {
     /// Wraps `connector`.
     #[must_use]
     pub const fn new(connector: SharedConnector<C>) -> Self {
@@ -48,7 +48,7 @@ impl<C> ChangingLogin<C> {
 // The lint ensures that every trait method is forwarded, including those with a default.
 #[deny(clippy::missing_trait_methods)]
 #[async_trait]
-impl<C: 'static> Connector<C> for ChangingLogin<C> {
+impl<C: 'static> Connector<C> for RotatingCredentials<C> {
     fn label(&self) -> String {
         self.connector.label()
     }

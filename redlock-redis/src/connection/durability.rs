@@ -47,7 +47,7 @@ impl Durability {
     ///
     /// The server must be running Valkey or at least Redis 7.2, with `appendonly yes`.
     #[must_use]
-    pub const fn written(replicas: u32, within: Duration) -> Self {
+    pub const fn persisted(replicas: u32, within: Duration) -> Self {
         Self {
             replicas,
             medium: Medium::Disk,

@@ -25,7 +25,7 @@ impl PersistenceRisk {
 
     /// Returns the server's risk, if any. `field` looks up an `INFO` field or one of the
     /// [`SETTINGS`](Self::SETTINGS).
-    pub fn of<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Option<Self> {
+    pub fn from_settings<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Option<Self> {
         if field("aof_enabled") != Some("1") {
             return Some(Self::NotWritten);
         }

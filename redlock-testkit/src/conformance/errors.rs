@@ -112,15 +112,15 @@ pub(super) async fn lost_scripts_are_loaded_again(context: &Context<'_>) -> Rule
     let theirs = token("theirs");
     context.acquire(&name, &mine).await?;
     node.release(&name, &mine).await?;
-    subject.forget_prepared().await?;
+    subject.flush_script_cache().await?;
     context.acquire(&name, &mine).await?;
-    subject.forget_prepared().await?;
+    subject.flush_script_cache().await?;
     refused(node.acquire(&name, &theirs, *MINUTE).await?)?;
-    subject.forget_prepared().await?;
+    subject.flush_script_cache().await?;
     granted("an extension", node.extend(&name, &mine, *MINUTE).await?)?;
-    subject.forget_prepared().await?;
+    subject.flush_script_cache().await?;
     context.expect_held(&name, &mine).await?;
-    subject.forget_prepared().await?;
+    subject.flush_script_cache().await?;
     granted("a release", node.release(&name, &mine).await?)
 }
 

@@ -180,7 +180,7 @@ pub(super) async fn nodes_of_one_store_have_the_same_id(context: &Context<'_>) -
 pub(super) async fn nodes_of_different_stores_have_different_ids(
     context: &Context<'_>,
 ) -> RuleResult {
-    let other = context.subject.open_another_store().await?;
+    let other = context.subject.open_independent_node().await?;
     let id = identify(&context.node).await?.ok_or_else(unknown_id)?;
     let other = identify(&other).await?.ok_or_else(unknown_id)?;
     ensure!(id != other, "two servers share the ID {id:?}.");

@@ -201,7 +201,7 @@ fn notifications_can_be_lost_repeated_and_held_back() {
     let mut stream = fixture.subscribe();
     let notification = FREE;
     fixture.node.lose_notifications(2);
-    fixture.node.repeat_notifications(1);
+    fixture.node.duplicate_notifications(1);
     for expected in [0, 0, 2, 1] {
         assert_eq!(
             fixture.acquire_and_release(),

@@ -80,7 +80,7 @@ fn a_crashed_node_is_unreachable_and_restarts_with_its_data() {
 fn a_node_that_forgets_restarts_empty() {
     let fixture = fixture();
     fixture.assert_granted("t");
-    fixture.node.crash_and_forget();
+    fixture.node.crash_with_data_loss();
     fixture.node.restart();
     assert!(fixture.node.keys().is_empty());
     fixture.assert_granted("u");
@@ -193,7 +193,7 @@ fn a_fence_counter_outlives_its_key_and_crashes_but_not_the_loss_of_all_data() {
     node.crash();
     node.restart();
     assert_eq!(node.counter(resource), Some(Fence::new(first.get() + 1)));
-    node.crash_and_forget();
+    node.crash_with_data_loss();
     assert_eq!(node.counter(resource), None);
     node.restart();
     assert_eq!(
@@ -204,9 +204,9 @@ fn a_fence_counter_outlives_its_key_and_crashes_but_not_the_loss_of_all_data() {
     let raised = now(node.raise_fence(resource, &token("t"), Fence::default()));
     assert_eq!(raised.unwrap(), Vote::granted().with_fence(fence()));
     assert_eq!(node.calls().raise_fence, 1);
-    node.forget_counter(resource);
+    node.clear_counter(resource);
     assert_eq!(node.counter(resource), None);
-    node.keep_counters_for(Duration::ZERO);
+    node.counter_retention(Duration::ZERO);
     node.evict(resource);
     fence();
     fixture.sim.advance(200 * MS);
@@ -274,7 +274,7 @@ fn a_node_in_quarantine_grants_nothing_until_forgotten_locks_have_expired() {
             .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(1000) });
         fixture.assert_granted("t");
         if forgets {
-            fixture.node.crash_and_forget();
+            fixture.node.crash_with_data_loss();
         } else {
             fixture.node.crash();
         }

@@ -10,19 +10,19 @@ use std::time::Duration;
 /// use redlocks::testkit::Network;
 ///
 /// let unreliable = Network { lose_reply: 0.05, connections: 3, ..Network::default() };
-/// assert_eq!(unreliable.longest_latency, Duration::from_millis(1));
+/// assert_eq!(unreliable.max_latency, Duration::from_millis(1));
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Network {
     /// The minimum one-way latency.
-    pub shortest_latency: Duration,
+    pub min_latency: Duration,
     /// The maximum one-way latency, not counting spikes.
-    pub longest_latency: Duration,
+    pub max_latency: Duration,
     /// The probability that a message hits a latency spike of up to
-    /// [`longest_spike`](Self::longest_spike).
+    /// [`max_spike`](Self::max_spike).
     pub spikes: f64,
     /// The maximum one-way latency during a spike.
-    pub longest_spike: Duration,
+    pub max_spike: Duration,
     /// The number of connections from each client to each node. Message order is only preserved
     /// within a connection.
     pub connections: usize,
@@ -56,10 +56,10 @@ impl Default for Network {
     /// 1 ms.
     fn default() -> Self {
         Self {
-            shortest_latency: Duration::from_micros(100),
-            longest_latency: Duration::from_millis(1),
+            min_latency: Duration::from_micros(100),
+            max_latency: Duration::from_millis(1),
             spikes: 0.0,
-            longest_spike: Duration::ZERO,
+            max_spike: Duration::ZERO,
             connections: 1,
             lose_request: 0.0,
             lose_reply: 0.0,

@@ -178,7 +178,7 @@ impl Transport {
 
     /// Returns an error to the caller, possibly before its request reaches the node.
     fn fail<T: Send + 'static>(&self, reply: ReplySender<T>, error: NodeError) {
-        let longest = self.network().longest_latency / 4;
+        let longest = self.network().max_latency / 4;
         let after = self.sim.random().between(Duration::ZERO, longest);
         self.sim.at(self.sim.now().after(after), move || {
             drop(reply.send(Err(error)))
@@ -206,9 +206,9 @@ impl Transport {
         let network = self.network();
         let random = self.sim.random();
         let latency = if random.chance(network.spikes) {
-            random.between(network.longest_latency, network.longest_spike)
+            random.between(network.max_latency, network.max_spike)
         } else {
-            random.between(network.shortest_latency, network.longest_latency)
+            random.between(network.min_latency, network.max_latency)
         };
         let latency = latency + *lock(&self.distance);
         let mut connections = lock(&self.connections);

@@ -13,7 +13,7 @@ use super::support::{LONG, MS, Nodes, SECOND};
 #[test]
 fn a_lock_can_be_acquired_extended_and_released() {
     let nodes = Nodes::new();
-    let lock = nodes.redlock().options("r").ttl(LONG);
+    let lock = nodes.redlock().lock_options("r").ttl(LONG);
     let guard = lock.acquire().unwrap();
     assert!(guard.is_valid() && guard.remaining() <= LONG);
     assert_eq!((guard.spare_nodes(), nodes.count_keys("r")), (1, 3));
@@ -32,7 +32,7 @@ fn a_lock_can_be_acquired_extended_and_released() {
 #[test]
 fn a_timeout_limits_the_wait() {
     let redlock = Nodes::new().redlock();
-    let lock = redlock.options("r").ttl(LONG);
+    let lock = redlock.lock_options("r").ttl(LONG);
     let guard = lock.acquire().unwrap();
     let error = lock.clone().timeout(50 * MS).acquire().unwrap_err();
     let Error::TimedOut { timeout, last, .. } = &error else {
@@ -61,10 +61,14 @@ fn an_outage_is_reported_as_unavailable() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let retry = Retry::fixed(MS).attempts(2).unwrap();
-    let guard = redlock.options("r").acquire().unwrap();
+    let guard = redlock.lock_options("r").acquire().unwrap();
     nodes.node(0).crash();
     nodes.node(1).crash();
-    let error = redlock.options("other").retry(retry).acquire().unwrap_err();
+    let error = redlock
+        .lock_options("other")
+        .retry(retry)
+        .acquire()
+        .unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     assert!(error.to_string().contains("a unreachable"), "{error}");
     nodes.node(0).restart();
@@ -76,13 +80,13 @@ fn an_outage_is_reported_as_unavailable() {
 fn invalid_settings_are_rejected_before_any_request() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
-    let lock = redlock.options("r");
+    let lock = redlock.lock_options("r");
     for lock in [
-        redlock.options(""),
+        redlock.lock_options(""),
         lock.clone().ttl(Duration::ZERO),
         lock.clone().renewal(Renewal::every(2 * SECOND)),
         lock.clone().max_hold(SECOND),
-        lock.clone().hold_at_least(3 * SECOND),
+        lock.clone().min_hold(3 * SECOND),
     ] {
         for error in [
             lock.try_acquire().unwrap_err(),
@@ -93,7 +97,7 @@ fn invalid_settings_are_rejected_before_any_request() {
             assert!(matches!(error, Error::Config(_)), "{error}");
         }
     }
-    let error = redlock.options("").try_acquire().unwrap_err();
+    let error = redlock.lock_options("").try_acquire().unwrap_err();
     assert!(matches!(error, Error::Config(_)), "{error}");
     assert_eq!(nodes.count_calls(), 0);
 }
@@ -102,11 +106,11 @@ fn invalid_settings_are_rejected_before_any_request() {
 fn the_caller_can_set_the_token() {
     let redlock = Nodes::new().redlock();
     let token = Token::from_bytes(*b"0123456789abcdef-order-42").unwrap();
-    let lock = redlock.options("r").ttl(LONG);
-    let guard = lock.try_acquire_as(token.clone()).unwrap().unwrap();
+    let lock = redlock.lock_options("r").ttl(LONG);
+    let guard = lock.try_acquire_with_token(token.clone()).unwrap().unwrap();
     assert_eq!(guard.lease().token(), &token);
     let other = Token::from_bytes(*b"0123456789abcdef-order-43").unwrap();
-    assert!(lock.try_acquire_as(other).unwrap().is_none());
+    assert!(lock.try_acquire_with_token(other).unwrap().is_none());
     assert!(guard.release().unwrap().is_released());
 }
 
@@ -114,7 +118,7 @@ fn the_caller_can_set_the_token() {
 fn a_lease_can_be_extended_adopted_and_released() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
-    let guard = redlock.options("r").ttl(LONG).acquire().unwrap();
+    let guard = redlock.lock_options("r").ttl(LONG).acquire().unwrap();
     let lease = redlock.extend(&guard.into_lease(), 2 * LONG).unwrap();
     let guard = redlock.adopt(&lease).unwrap();
     assert!(guard.remaining() > LONG);
@@ -126,7 +130,7 @@ fn a_lease_can_be_extended_adopted_and_released() {
 fn a_lock_on_several_resources_can_be_reentrant() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
-    let lock = redlock.options_all(["a", "b"]).ttl(LONG).owner("me");
+    let lock = redlock.lock_all_options(["a", "b"]).ttl(LONG).owner("me");
     let owner = lock.reentrant();
     let outer = owner.acquire().unwrap();
     let inner = owner.try_acquire().unwrap().unwrap();
@@ -158,7 +162,7 @@ fn a_lock_on_several_resources_can_be_reentrant() {
 fn a_lost_lock_cannot_be_entered_again() {
     let redlock = Nodes::new().redlock();
     let owner = redlock
-        .options("r")
+        .lock_options("r")
         .ttl(200 * MS)
         .renewal(Renewal::off())
         .reentrant();
@@ -186,7 +190,7 @@ fn a_lost_lock_cannot_be_entered_again() {
 fn locks_can_be_inspected_listed_and_reset() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
-    let acquire = |name| redlock.options(name).ttl(LONG).owner("me").acquire();
+    let acquire = |name| redlock.lock_options(name).ttl(LONG).owner("me").acquire();
     let _guards = ["order:1", "other"].map(|name| acquire(name).unwrap());
     assert!(redlock.flush(LONG).unwrap());
     assert_eq!(redlock.inspect("other").unwrap().owner(), Some("me"));
@@ -215,7 +219,7 @@ fn invalid_names_are_rejected() {
     assert_rejected(redlock.reset("").unwrap_err());
     assert_rejected(
         redlock
-            .options("r")
+            .lock_options("r")
             .owner("two words")
             .try_acquire()
             .unwrap_err(),

@@ -210,7 +210,7 @@ fn a_listing_ends_with_an_error_inside_an_async_runtime() {
         };
         assert!(matches!(
             error,
-            ListingError::Refused(Error::CannotBlock(_))
+            ListingError::CannotBlock(Error::CannotBlock(_))
         ));
         assert_eq!(
             error.to_string(),

@@ -10,7 +10,7 @@ use super::support::{LONG, MS, Nodes, SECOND};
 fn run_releases_the_lock() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
-    let lock = redlock.options("r").ttl(LONG);
+    let lock = redlock.lock_options("r").ttl(LONG);
     let first = lock
         .run(|guard| Ok::<_, Error>(guard.token().clone()))
         .unwrap();
@@ -26,7 +26,10 @@ fn run_releases_the_lock() {
 #[test]
 fn run_returns_an_error_if_the_lock_expires() {
     let redlock = Nodes::new().redlock();
-    let lock = redlock.options("r").ttl(200 * MS).renewal(Renewal::off());
+    let lock = redlock
+        .lock_options("r")
+        .ttl(200 * MS)
+        .renewal(Renewal::off());
     let error = lock.run(|_| thread::sleep(300 * MS)).unwrap_err();
     assert!(
         matches!(
@@ -53,8 +56,8 @@ fn run_returns_an_error_if_the_lock_expires() {
 #[test]
 fn the_body_does_not_run_without_the_lock() {
     let redlock = Nodes::new().redlock();
-    let guard = redlock.options("r").ttl(LONG).acquire().unwrap();
-    let lock = redlock.options("r").timeout(20 * MS);
+    let guard = redlock.lock_options("r").ttl(LONG).acquire().unwrap();
+    let lock = redlock.lock_options("r").timeout(20 * MS);
     let error = lock
         .run(|_| -> Result<(), Error> { panic!("without the lock") })
         .unwrap_err();
@@ -69,7 +72,10 @@ fn the_body_does_not_run_without_the_lock() {
 fn a_lock_without_renewal_expires() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
-    let lock = redlock.options("r").ttl(200 * MS).renewal(Renewal::off());
+    let lock = redlock
+        .lock_options("r")
+        .ttl(200 * MS)
+        .renewal(Renewal::off());
     let guard = lock.acquire().unwrap();
     assert_eq!(guard.lost(LONG).unwrap(), Some(LossReason::Expired));
     assert!(guard.remaining().is_zero());
@@ -84,7 +90,7 @@ fn a_lock_without_renewal_expires() {
     // Another client acquires the lock, perhaps before the old key has expired on the last node.
     // Dropping the old guard must not remove any new key.
     let next = redlock
-        .options("r")
+        .lock_options("r")
         .ttl(LONG)
         .timeout(LONG)
         .acquire()

@@ -34,7 +34,9 @@ impl Nodes {
     /// Deletes the data of two nodes. Both are down at the same time. Otherwise a renewal in
     /// between could restore the key.
     pub(crate) fn lose_the_majority(&self) {
-        self.0[..2].iter().for_each(MemoryNode::crash_and_forget);
+        self.0[..2]
+            .iter()
+            .for_each(MemoryNode::crash_with_data_loss);
         self.0[..2].iter().for_each(MemoryNode::restart);
     }
 

@@ -75,7 +75,7 @@ fn a_guard_can_be_dropped_on_another_thread_and_after_the_redlock() {
 fn while_held_reports_a_loss_before_and_during_the_body() {
     let nodes = Nodes::new();
     let guard = blocking(&nodes)
-        .options("r")
+        .lock_options("r")
         .renewal(Renewal::every(10 * MS))
         .acquire()
         .unwrap();
@@ -109,7 +109,7 @@ fn permits_have_the_settings_of_locked() {
 fn a_panic_releases_the_lock() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);
-    let lock = redlock.options("r");
+    let lock = redlock.lock_options("r");
     let run = AssertUnwindSafe(|| lock.run(|_| -> Result<(), Error> { panic!("in the body") }));
     catch_unwind(run).unwrap_err();
     assert!(redlock.flush(LONG).unwrap());
@@ -129,7 +129,7 @@ fn a_panic_releases_the_lock() {
 fn blocking_calls_inside_an_async_runtime_return_an_error() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);
-    let lock = redlock.options("r");
+    let lock = redlock.lock_options("r");
     let refused = |error: Error| {
         assert!(matches!(error, Error::CannotBlock(_)), "{error}");
         assert!(error.to_string().ends_with("use the async API instead"));
@@ -198,11 +198,11 @@ fn a_redlock_can_be_created_and_dropped_inside_an_async_runtime() {
         let invalid = Redlock::new(nodes.builder().ttl(Duration::ZERO)).unwrap_err();
         assert!(matches!(invalid, Error::Config(_)), "{invalid}");
         drop(blocking(&nodes));
-        (blocking(&nodes), blocking(&nodes).options("second"))
+        (blocking(&nodes), blocking(&nodes).lock_options("second"))
     });
     // The redlock still works after the runtime that created it has shut down.
     let guard = first
-        .options("r")
+        .lock_options("r")
         .renewal(Renewal::every(50 * MS))
         .acquire()
         .unwrap();
@@ -218,7 +218,7 @@ fn a_redlock_can_be_created_and_dropped_inside_an_async_runtime() {
 fn blocking_calls_work_on_other_executors() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);
-    let lock = redlock.options("r").renewal(Renewal::every(10 * MS));
+    let lock = redlock.lock_options("r").renewal(Renewal::every(10 * MS));
     futures::executor::block_on(async {
         let guard = lock.clone().timeout(LONG).acquire().unwrap();
         assert_eq!(guard.lost(50 * MS).unwrap(), None);
@@ -232,7 +232,7 @@ fn blocking_calls_work_on_other_executors() {
 fn a_thread_can_wait_for_the_loss_while_another_one_works() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);
-    let lock = redlock.options("r").renewal(Renewal::every(20 * MS));
+    let lock = redlock.lock_options("r").renewal(Renewal::every(20 * MS));
     let result = lock.run(|guard| {
         let signal = guard.loss_signal();
         let watch = thread::spawn(move || signal.lost(LONG).unwrap());
@@ -262,7 +262,7 @@ fn threads_exclude_each_other() {
         for _ in 0..8 {
             scope.spawn(|| {
                 let retry = Retry::fixed(5 * MS).jitter(1.0).unwrap().unlimited();
-                let lock = redlock.options("r").retry(retry);
+                let lock = redlock.lock_options("r").retry(retry);
                 for _ in 0..10 {
                     let run = lock.run(|guard| {
                         assert_eq!(inside.fetch_add(1, SeqCst), 0);
@@ -283,7 +283,7 @@ fn threads_exclude_each_other() {
 fn threads_of_one_reentrant_owner_share_the_lock() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);
-    let owner = redlock.options("r").reentrant();
+    let owner = redlock.lock_options("r").reentrant();
     let all_hold_the_lock = Barrier::new(8);
     thread::scope(|scope| {
         for _ in 0..8 {
@@ -348,7 +348,7 @@ fn dropping_a_guard_inside_an_async_runtime_does_not_wait() {
         let builder = nodes.builder().ttl(LONG).node_timeout(LONG / 2);
         let redlock = Redlock::new(builder).unwrap();
         let guard = redlock.lock(format!("r{number}")).unwrap();
-        let owner = redlock.options(format!("nested{number}")).reentrant();
+        let owner = redlock.lock_options(format!("nested{number}")).reentrant();
         (guard, owner.acquire().unwrap())
     };
     let guards: Vec<_> = (0..20).map(hold).collect();

@@ -48,7 +48,7 @@ async fn inspect_returns_the_holder_and_the_remaining_time() {
     assert_eq!(status.nodes().len(), 3);
     for node in status.nodes() {
         assert!(
-            matches!(node.answer(), Ok(KeyState::Held { .. })),
+            matches!(node.response(), Ok(KeyState::Held { .. })),
             "{node:?}"
         );
     }
@@ -74,7 +74,7 @@ async fn the_state_is_unknown_if_too_many_nodes_fail() {
         "the state of \"r\" is unknown: it is free on 0 and held on 1 of 3 nodes; \
          b unreachable; c timed out after 50 ms"
     );
-    let failed = |node: usize| status.nodes()[node].answer().unwrap_err().kind();
+    let failed = |node: usize| status.nodes()[node].response().unwrap_err().kind();
     assert_eq!(
         (failed(1), failed(2)),
         (FailureKind::Unreachable, FailureKind::TimedOut)
@@ -111,7 +111,7 @@ async fn a_hanging_node_delays_inspect_only_briefly() {
         status.to_string(),
         "\"r\" is free on 2 of 3 nodes; c timed out after 200 ms"
     );
-    let failed = status.nodes()[2].answer().unwrap_err();
+    let failed = status.nodes()[2].response().unwrap_err();
     assert_eq!(
         (status.nodes().len(), failed.kind()),
         (3, FailureKind::TimedOut)
@@ -159,14 +159,14 @@ async fn a_reset_reports_the_removed_keys_and_notifies_waiters() {
     let reset = operator.reset("r").await.unwrap();
     assert_eq!((reset.removed(), reset.is_complete()), (2, false));
     assert_eq!(
-        reset.nodes()[0].answer().unwrap().as_ref(),
+        reset.nodes()[0].response().unwrap().as_ref(),
         Some(guard.token())
     );
     assert_eq!(
         reset.nodes()[2].error().unwrap().kind(),
         FailureKind::Unreachable
     );
-    let holder = redlocks::admin::Holder::of(guard.token(), std::time::UNIX_EPOCH);
+    let holder = redlocks::admin::Holder::from_token(guard.token(), std::time::UNIX_EPOCH);
     let held = format!("(held by {})", holder.name().unwrap());
     assert_eq!(
         reset.to_string(),

@@ -262,7 +262,7 @@ async fn a_lock_waits_until_a_quarantine_has_passed() {
         nodes
             .memory(node)
             .restart_policy(RestartPolicy::Quarantine { max_ttl });
-        nodes.memory(node).crash_and_forget();
+        nodes.memory(node).crash_with_data_loss();
         nodes.memory(node).restart();
     }
     let redlock = nodes.redlock();

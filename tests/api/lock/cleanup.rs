@@ -180,7 +180,7 @@ async fn flush_ends_at_its_limit_during_a_minimum_hold() {
     let nodes = Nodes::new(3);
     let redlock = nodes.builder().build().unwrap();
     let hour = 3600 * SECOND;
-    let lock = redlock.lock("r").ttl(hour).hold_at_least(hour);
+    let lock = redlock.lock("r").ttl(hour).min_hold(hour);
     assert_eq!(lock.try_run(async |_| ()).await.unwrap(), Some(()));
     let start = Instant::now();
 

@@ -78,7 +78,7 @@ async fn a_lock_rejected_for_its_fence_is_not_reported_as_acquired() {
     assert!(redlock.flush(FLUSH_LIMIT).await);
     log.read();
     for node in 0..3 {
-        nodes.memory(node).forget_counter(&"r".try_into().unwrap());
+        nodes.memory(node).clear_counter(&"r".try_into().unwrap());
         nodes.memory(node).step_clock_back(40 * 24 * 3600 * SECOND);
     }
     redlock

@@ -91,10 +91,10 @@ impl Observer for EventLog {
                 self.waiters.fetch_add(1, Ordering::Relaxed);
                 "waiting".to_owned()
             }
-            EventKind::LongWait { time, .. } => format!("waiting for {time:?}"),
-            EventKind::WaitFinished { time, .. } => {
+            EventKind::LongWait { elapsed, .. } => format!("waiting for {elapsed:?}"),
+            EventKind::WaitFinished { elapsed, .. } => {
                 self.waiters.fetch_sub(1, Ordering::Relaxed);
-                format!("waited {time:?}")
+                format!("waited {elapsed:?}")
             }
             EventKind::Acquired {
                 attempts,
@@ -116,15 +116,15 @@ impl Observer for EventLog {
                 format!("adopted for {validity:?}")
             }
             EventKind::Extended {
-                by,
+                source,
                 remaining,
                 validity,
                 ..
             } => {
-                let by = by.name();
-                format!("extended by {by} with {remaining:?} left for {validity:?}")
+                let source = source.name();
+                format!("extended by {source} with {remaining:?} left for {validity:?}")
             }
-            EventKind::ExtendFailed { by, .. } => format!("not extended by {}", by.name()),
+            EventKind::ExtendFailed { source, .. } => format!("not extended by {}", source.name()),
             EventKind::KeyRestored { label, .. } => format!("restored {label}"),
             EventKind::Lost {
                 reason,

@@ -26,7 +26,7 @@ async fn lose_the_counter_of_a_majority(nodes: &[MemoryNode], first: &Redlock) -
     nodes[2].crash();
     let before = next_fence(first).await.unwrap();
     nodes[2].restart();
-    nodes[0].forget_counter(&Resource::new("r").unwrap());
+    nodes[0].clear_counter(&Resource::new("r").unwrap());
     nodes[1].crash();
     tokio::time::sleep(Duration::from_millis(10)).await;
     before
@@ -79,7 +79,7 @@ async fn a_majority_does_not_follow_a_counter_that_is_far_ahead() {
     let redlock = client(&nodes);
     let before = next_fence(&redlock).await.unwrap();
     nodes[0].step_clock_forward(4 * 24 * HOUR);
-    nodes[0].forget_counter(&Resource::new("r").unwrap());
+    nodes[0].clear_counter(&Resource::new("r").unwrap());
     let error = next_fence(&redlock).await.unwrap_err().to_string();
     assert!(error.contains("days ahead of this node's clock"), "{error}");
     nodes[0].crash();
@@ -96,7 +96,7 @@ async fn the_counters_of_healthy_nodes_can_be_months_apart() {
     let month = 30 * 24 * HOUR;
     let before = next_fence(&redlock).await.unwrap();
     tokio::time::sleep(2 * month).await;
-    nodes[0].forget_counter(&resource);
+    nodes[0].clear_counter(&resource);
     nodes[2].crash();
     assert_eq!(nodes[1].counter(&resource), Some(before));
     let after = next_fence(&redlock).await.unwrap();

@@ -217,7 +217,7 @@ async fn a_shorter_extension_that_is_polled_late_does_not_change_the_lease() {
                 );
             } else {
                 let extended = extending.await.unwrap();
-                assert_eq!(extended.until(), lease.until());
+                assert_eq!(extended.valid_until(), lease.valid_until());
                 assert_eq!(extended.ttl(), lease.ttl());
             }
         }
@@ -596,7 +596,7 @@ async fn one_lock_can_have_only_one_guard() {
 async fn try_acquire_waits_for_the_release_after_the_minimum_hold_time() {
     let nodes = Nodes::new(1);
     let redlock = nodes.redlock();
-    drop(redlock.lock("r").hold_at_least(100 * MS).await.unwrap());
+    drop(redlock.lock("r").min_hold(100 * MS).await.unwrap());
     nodes.script(0, RequestKind::Release, Fault::DelayRequest(20 * MS));
     let start = Instant::now();
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());

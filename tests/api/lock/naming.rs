@@ -69,7 +69,7 @@ async fn try_acquire_as_uses_the_given_token() {
     let guard = redlock
         .lock("r")
         .owner("unused")
-        .try_acquire_as(token.clone())
+        .try_acquire_with_token(token.clone())
         .await
         .unwrap()
         .unwrap();
@@ -80,7 +80,7 @@ async fn try_acquire_as_uses_the_given_token() {
     // There is only one attempt, even with a timeout.
     let lock = redlock.lock("r").timeout(60 * SECOND);
     assert!(
-        lock.try_acquire_as(another.clone())
+        lock.try_acquire_with_token(another.clone())
             .now_or_never()
             .unwrap()
             .unwrap()
@@ -88,7 +88,7 @@ async fn try_acquire_as_uses_the_given_token() {
     );
     guard.release().await;
     assert_eq!(
-        lock.try_acquire_as(another)
+        lock.try_acquire_with_token(another)
             .await
             .unwrap()
             .unwrap()

@@ -105,7 +105,7 @@ async fn late_and_repeated_notifications_only_cause_attempts() {
     let here = nodes.redlock();
     let there = nodes.redlock();
     for node in 0..3 {
-        nodes.memory(node).repeat_notifications(u64::MAX);
+        nodes.memory(node).duplicate_notifications(u64::MAX);
     }
     nodes.memory(2).hold_notifications();
     let guard = here.lock("r").await.unwrap();

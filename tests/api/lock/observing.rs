@@ -551,9 +551,12 @@ async fn a_long_wait_is_reported_every_thirty_seconds_with_the_holder() {
 
     impl Observer for LongWaits {
         fn event(&self, event: &Event<'_>) {
-            if let EventKind::LongWait { time, holder, .. } = event.kind {
+            if let EventKind::LongWait {
+                elapsed, holder, ..
+            } = event.kind
+            {
                 let owner = holder.and_then(|holder| holder.name()).map(str::to_owned);
-                self.0.lock().unwrap().push((time, owner));
+                self.0.lock().unwrap().push((elapsed, owner));
             }
         }
     }

@@ -256,8 +256,8 @@ async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
                 // In some rounds the lock is renewed a few times.
                 let renewals = if round % 7 == 0 { 3 } else { 0 };
                 for _ in 0..renewals {
-                    let end = guard.lease().until();
-                    while guard.lease().until() == end {
+                    let end = guard.lease().valid_until();
+                    while guard.lease().valid_until() == end {
                         guard.check().unwrap();
                         sleep(MS).await;
                     }

@@ -231,7 +231,7 @@ async fn a_lock_is_lost_at_its_maximum_hold_time() {
     let redlock = renewed(&nodes);
     let start = Instant::now();
     let guard = redlock.lock("r").max_hold(5 * SECOND).await.unwrap();
-    assert_eq!(guard.lost().await, LossReason::HeldTooLong);
+    assert_eq!(guard.lost().await, LossReason::MaxHoldExceeded);
     assert!(start.elapsed() <= 5 * SECOND && start.elapsed() > 5 * SECOND - LEAD);
     nodes.assert_clean(&redlock).await;
 
@@ -277,11 +277,11 @@ async fn nodes_store_the_key_during_the_grace_but_the_holder_has_lost_it() {
 async fn a_lock_is_kept_for_its_minimum_hold_time() {
     let nodes = Nodes::new(3);
     let redlock = renewed(&nodes);
-    let lock = redlock.lock("r").hold_at_least(800 * MS);
+    let lock = redlock.lock("r").min_hold(800 * MS);
     let start = Instant::now();
     let guard = lock.clone().await.unwrap();
     let release = guard.release().await;
-    assert_eq!(release.outcome(), ReleaseOutcome::Kept);
+    assert_eq!(release.outcome(), ReleaseOutcome::Deferred);
     assert_eq!(
         release.to_string(),
         r#""r" remains held until its minimum hold time elapses"#
@@ -447,7 +447,7 @@ fn contradictory_settings_are_rejected_with_both_values() {
 #[tokio::test(start_paused = true)]
 async fn a_minimum_hold_time_above_the_ttl_is_rejected_before_any_request() {
     let nodes = Nodes::new(3);
-    let lock = renewed(&nodes).lock("r").hold_at_least(1001 * MS);
+    let lock = renewed(&nodes).lock("r").min_hold(1001 * MS);
     let error = lock.clone().await.unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -526,8 +526,8 @@ async fn a_lease_with_the_end_of_another_clock_is_valid_for_its_ttl_at_most() {
     let first = nodes.redlock();
     let extended = first.extend(&lease, 500 * MS).await.unwrap();
     assert_eq!(
-        extended.until(),
-        lease.until(),
+        extended.valid_until(),
+        lease.valid_until(),
         "a shorter extension must not change the end"
     );
     let adopted = first.adopt(&lease).await.unwrap();

@@ -200,7 +200,7 @@ async fn after_a_reset_the_next_waiter_waits_neither_for_the_grace_nor_for_the_m
         let nodes = Nodes::new(3);
         let builder = nodes.builder().ttl(60 * SECOND).node_timeout(50 * MS);
         let redlock = builder.grace(grace).build().unwrap();
-        let guard = redlock.lock("r").hold_at_least(min_hold).await.unwrap();
+        let guard = redlock.lock("r").min_hold(min_hold).await.unwrap();
         assert!(redlock.flush(FLUSH_LIMIT).await);
         let waiting = start_waiter(&redlock).await;
         let start = Instant::now();

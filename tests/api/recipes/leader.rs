@@ -186,7 +186,7 @@ async fn a_leader_that_shuts_down_keeps_the_lock_until_its_body_has_returned() {
     let start = Instant::now();
     let body = async |term: Term| {
         assert!(!term.is_shutting_down());
-        term.shutdown().await;
+        term.shutdown_requested().await;
         assert!(term.is_shutting_down());
         assert_eq!(start.elapsed(), 2 * SECOND);
         // The clean-up takes longer than the TTL.
@@ -246,7 +246,7 @@ async fn no_term_starts_after_the_signal() {
 async fn a_loss_stops_the_clean_up_and_ends_the_shutdown() {
     let nodes = Nodes::new(3);
     let body = async |term: Term| {
-        term.shutdown().await;
+        term.shutdown_requested().await;
         (0..3).for_each(|node| nodes.memory(node).crash());
         sleep(SECOND).await;
         panic!("the clean-up has outlasted the lock");
@@ -303,7 +303,7 @@ async fn configure_lock_sets_the_maximum_hold_time_of_a_term() {
     let terms = AtomicU32::new(0);
     let body = async |term: Term| {
         terms.fetch_add(1, Ordering::SeqCst);
-        term.shutdown().await;
+        term.shutdown_requested().await;
     };
     election
         .run_with_shutdown(sleep(4 * SECOND), body)
@@ -320,7 +320,7 @@ async fn configure_lock_sets_how_soon_a_leader_notices_that_its_lock_is_gone() {
         .leader("l")
         .configure_lock(|lock| lock.ttl(60 * SECOND).renewal(often));
     let body = async |_| {
-        (0..3).for_each(|node| nodes.memory(node).crash_and_forget());
+        (0..3).for_each(|node| nodes.memory(node).crash_with_data_loss());
         (0..3).for_each(|node| nodes.memory(node).restart());
         sleep(200 * MS).await;
         panic!("the term has outlasted its keys");

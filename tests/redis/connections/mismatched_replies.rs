@@ -180,7 +180,7 @@ async fn status_of_another_key_does_not_hide_a_job_mark() {
 async fn cache_rejects_value_of_another_key() {
     let server = Server::start().unwrap();
     let (connection, node) = Replaying::connect(&server).await;
-    let cache = ServerCache::on(node);
+    let cache = ServerCache::from_node(node);
     cache.write("ann", b"100", ttl(HOUR)).await.unwrap();
     assert_eq!(cache.read("ann").await.unwrap().unwrap(), b"100");
 

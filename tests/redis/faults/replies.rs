@@ -112,7 +112,7 @@ async fn a_written_grant_needs_the_disks_of_the_master_and_of_enough_replicas(ad
     let fake = FakeServer::start(&server).unwrap();
     let node = adapter
         .open(&fake.url())
-        .durable(Durability::written(2, Duration::from_secs(1)))
+        .durable(Durability::persisted(2, Duration::from_secs(1)))
         .unwrap();
     for (reply, expected) in [
         ("*2\r\n:1\r\n:2\r\n", Ok(Vote::granted())),

@@ -21,7 +21,7 @@ struct WarningLog(Mutex<Vec<String>>);
 
 impl Observer for WarningLog {
     fn warning(&self, warning: &Warning) {
-        if matches!(warning, Warning::VolatileServer { .. }) {
+        if matches!(warning, Warning::NoPersistence { .. }) {
             self.0.lock().unwrap().push(warning.to_string());
         }
     }

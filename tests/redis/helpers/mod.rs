@@ -26,9 +26,7 @@ pub(crate) fn resource(name: &str) -> Resource {
 }
 
 pub(crate) fn reports_eviction(node: &impl LockNode) -> bool {
-    node.info()
-        .risks()
-        .any(|(kind, _)| kind == "evicting_server")
+    node.info().risks().any(|(kind, _)| kind == "eviction")
 }
 
 pub(crate) fn token(bytes: impl AsRef<[u8]>) -> Token {

@@ -23,14 +23,14 @@ use super::{
 fn a_lock_is_renewed_while_its_thread_sleeps_and_two_servers_hang() {
     let servers = five();
     let redlock = connect(&servers);
-    let lock = redlock.options("r").renewal(Renewal::every(200 * MS));
+    let lock = redlock.lock_options("r").renewal(Renewal::every(200 * MS));
     let guard = lock.timeout(LONG).acquire().unwrap();
     servers[0].stop();
     servers[1].stop();
     let start = Instant::now();
     for _ in 0..3 {
-        let end = guard.lease().until();
-        while guard.lease().until() == end {
+        let end = guard.lease().valid_until();
+        while guard.lease().valid_until() == end {
             guard.check().unwrap();
             assert!(start.elapsed() < LONG, "it is not renewed");
             thread::sleep(50 * MS);
@@ -72,7 +72,7 @@ fn connect(servers: &[Server]) -> blocking::Redlock {
     let nodes = servers
         .iter()
         .enumerate()
-        .map(|(index, server)| redis_node(&server.url()).labelled(index.to_string()));
+        .map(|(index, server)| redis_node(&server.url()).with_label(index.to_string()));
     let builder = Redlock::builder().nodes(nodes).node_timeout(1500 * MS);
     blocking::Redlock::new(builder).unwrap()
 }
@@ -80,7 +80,7 @@ fn connect(servers: &[Server]) -> blocking::Redlock {
 /// The TTL is so long that there is no renewal during the test.
 fn lock_three_resources(redlock: &blocking::Redlock) -> blocking::Guard {
     let lock = redlock
-        .options_all(["a:1", "a:2", "b"])
+        .lock_all_options(["a:1", "a:2", "b"])
         .owner("host-1")
         .ttl(10 * LONG);
     let guard = lock.acquire().unwrap();
@@ -116,7 +116,7 @@ fn reset_two_resources(redlock: &blocking::Redlock, servers: &[Server]) {
 fn one_of_several_threads_computes_a_value() {
     let servers = five();
     let redlock = blocking::Redlock::new(Libraries::RedisRs.builder(servers.urls())).unwrap();
-    let cache = RedisCache::on(redis_node(&servers[0].url()));
+    let cache = RedisCache::from_node(redis_node(&servers[0].url()));
     let computed = AtomicUsize::new(0);
     let get = || {
         let request = redlock.get_or_compute(&cache, "k", LONG).timeout(LONG);

@@ -121,9 +121,12 @@ async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
     let renewed = || servers[0].calls("evalsha").unwrap();
     let earlier = renewed();
     for _ in (0..).take_while(|round| *round < 2 || start.elapsed().as_secs() < seconds) {
-        let ends: Vec<_> = guards.iter().map(|guard| guard.lease().until()).collect();
+        let ends: Vec<_> = guards
+            .iter()
+            .map(|guard| guard.lease().valid_until())
+            .collect();
         for (guard, end) in guards.iter().zip(ends) {
-            wait_until("each lock is renewed", || guard.lease().until() > end).await;
+            wait_until("each lock is renewed", || guard.lease().valid_until() > end).await;
         }
     }
     let held = start.elapsed();

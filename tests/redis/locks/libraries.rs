@@ -67,8 +67,8 @@ impl Libraries {
     /// A cache on this server. If the libraries are mixed, the index selects one.
     pub(super) fn cache(self, index: usize, url: &str) -> Arc<dyn Cache> {
         match (self, index % 2) {
-            (Self::Mixed, 0) => Arc::new(FredCache::on(fred_node(url))),
-            _ => Arc::new(RedisCache::on(redis_node(url))),
+            (Self::Mixed, 0) => Arc::new(FredCache::from_node(fred_node(url))),
+            _ => Arc::new(RedisCache::from_node(redis_node(url))),
         }
     }
 

@@ -275,7 +275,7 @@ fn blocking_code_has_permits_writers_and_jobs() {
     let once = redlock.once("job", 1, 10 * LONG);
     let fail = |_: &_| Err::<(), _>(anyhow::anyhow!("the job has failed"));
     assert!(once.run(fail).is_err());
-    assert!(once.clone().errors_count_as_done().run(fail).is_err());
+    assert!(once.clone().mark_done_on_error().run(fail).is_err());
     assert_eq!(once.run(fail).unwrap(), None);
 }
 

@@ -18,10 +18,10 @@ pub(crate) fn five() -> Servers {
 /// Waits until a lock has been renewed `count` times.
 pub(crate) async fn wait_for_renewals(guard: &Guard, count: usize) {
     for _ in 0..count {
-        let end = guard.lease().until();
+        let end = guard.lease().valid_until();
         let is_renewed = || {
             guard.check().unwrap();
-            guard.lease().until() != end
+            guard.lease().valid_until() != end
         };
         wait_until("the lock is renewed", is_renewed).await;
     }

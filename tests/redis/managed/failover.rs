@@ -179,7 +179,7 @@ async fn new_connections_ignore_another_cluster_at_the_address_of_a_former_maste
     let held = hold(&holder.build().unwrap(), &tag, 1).await;
 
     // These nodes share the remembered masters, but have no connections yet.
-    let nodes = [(); 20].map(|()| node.clone().labelled("new"));
+    let nodes = [(); 20].map(|()| node.clone().with_label("new"));
     let _successor = cluster.replace(former).unwrap();
     let former = &cluster[former];
     let id: String = former.cmd(&["CLUSTER", "MYID"]).unwrap();

@@ -12,7 +12,7 @@ use redlocks_tests::{
 use crate::helpers::{HOUR, has_ttl, pttl, ttl, until};
 
 fn cache(adapter: Adapter, server: &Server) -> ServerCache<AnyConnection> {
-    ServerCache::on(adapter.node(server))
+    ServerCache::from_node(adapter.node(server))
 }
 
 fn kind(error: &CacheError) -> FailureKind {
@@ -73,7 +73,7 @@ async fn a_server_that_evicts_keys_can_be_a_cache(adapter: Adapter) {
     let server = Options::new().args(args).start().unwrap();
     let node = adapter.node(&server).strict();
     assert!(node.check().await.is_err());
-    let cache = ServerCache::on(node);
+    let cache = ServerCache::from_node(node);
     cache.write("k", b"v", ttl(HOUR)).await.unwrap();
     assert_eq!(cache.read("k").await.unwrap().unwrap(), b"v");
 }
@@ -113,7 +113,7 @@ async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
         "~redlocks:cache:*",
     ];
     let server = Options::new().user("u", "secret", may).start().unwrap();
-    let cache = ServerCache::on(adapter.open(&server.url_of("u").unwrap()));
+    let cache = ServerCache::from_node(adapter.open(&server.url_of("u").unwrap()));
     cache.write("k", b"v", ttl(HOUR)).await.unwrap();
     assert_eq!(cache.read("k").await.unwrap().unwrap(), b"v");
     let cache = RedisCache::open(server.url_of("u").unwrap()).unwrap();

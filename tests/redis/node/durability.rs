@@ -119,7 +119,7 @@ async fn without_an_append_only_file_no_grant_is_written(adapter: Adapter) {
     let within = Duration::from_millis(200);
     let node = adapter
         .node(&server)
-        .durable(Durability::written(0, within))
+        .durable(Durability::persisted(0, within))
         .unwrap();
     let name = resource("r");
     let mine = token("mine");

@@ -83,7 +83,7 @@ fn urls_with_tls_have_the_same_labels(adapter: Adapter) {
 #[test]
 fn the_default_node_is_the_server_on_this_machine() {
     assert_eq!(RedisNode::default().label(), "127.0.0.1:6379");
-    assert_eq!(RedisNode::default().labelled("east").label(), "east");
+    assert_eq!(RedisNode::default().with_label("east").label(), "east");
     assert!(format!("{:?}", RedisNode::default()).contains("127.0.0.1:6379"));
 }
 

@@ -51,7 +51,7 @@ pub(super) fn schedule(
             let node = cluster.nodes()[index(random, cluster.nodes().len())].clone();
             sim.at(start, move || {
                 node.step_clock_back(MS * 1000 * 3600);
-                node.forget_counter(&named("r"));
+                node.clear_counter(&named("r"));
             });
         }
     }

@@ -216,10 +216,10 @@ impl Worker {
 fn slow_network(random: &SimRandom, ttl: Duration) -> Network {
     let up_to = |most: f64| most * random.between(Duration::ZERO, MS * 1000).as_secs_f64();
     Network {
-        shortest_latency: MS / 10,
-        longest_latency: ttl / 10,
+        min_latency: MS / 10,
+        max_latency: ttl / 10,
         spikes: up_to(0.3),
-        longest_spike: ttl * 2,
+        max_spike: ttl * 2,
         lose_request: up_to(0.05),
         lose_reply: up_to(0.1),
         silence: up_to(1.0),
@@ -234,10 +234,10 @@ fn slow_network(random: &SimRandom, ttl: Duration) -> Network {
 /// duplicated.
 fn fast_network(ttl: Duration) -> Network {
     Network {
-        shortest_latency: ttl / 200,
-        longest_latency: ttl / 50,
+        min_latency: ttl / 200,
+        max_latency: ttl / 50,
         spikes: 0.3,
-        longest_spike: ttl / 2,
+        max_spike: ttl / 2,
         duplicate: 1.0,
         connections: 3,
         ..Network::default()

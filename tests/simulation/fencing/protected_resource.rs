@@ -17,7 +17,7 @@ pub(super) struct ProtectedResource {
     sim: SimRuntime,
     history: History,
     state: Arc<Mutex<State>>,
-    longest_latency: Duration,
+    max_latency: Duration,
 }
 
 #[derive(Default)]
@@ -37,14 +37,14 @@ pub(super) struct Counters {
 }
 
 impl ProtectedResource {
-    pub(super) fn new(sim: &SimRuntime, history: &History, longest_latency: Duration) -> Self {
+    pub(super) fn new(sim: &SimRuntime, history: &History, max_latency: Duration) -> Self {
         let sim = sim.clone();
         let history = history.clone();
         Self {
             sim,
             history,
             state: Arc::default(),
-            longest_latency,
+            max_latency,
         }
     }
 
@@ -125,9 +125,9 @@ impl ProtectedResource {
     fn latency(&self) -> Duration {
         let random = self.sim.random();
         let longest = if random.chance(0.1) {
-            self.longest_latency
+            self.max_latency
         } else {
-            self.longest_latency / 20
+            self.max_latency / 20
         };
         random.between(Duration::ZERO, longest)
     }

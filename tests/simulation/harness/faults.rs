@@ -121,7 +121,7 @@ fn break_assumption(
                 match broken {
                     BrokenAssumption::NoClockJumps => node.step_clock_forward(ttl),
                     BrokenAssumption::NoDataLoss => {
-                        node.crash_and_forget();
+                        node.crash_with_data_loss();
                         node.restart();
                     }
                     BrokenAssumption::SmallDrift => node.clock_rate(1.3),

@@ -39,10 +39,10 @@ impl Fleet {
     /// A fleet in the simulation of a scenario.
     pub(crate) fn on(sim: &SimRuntime, nodes: usize, latency: Duration) -> Self {
         let cluster = SimCluster::new(sim, nodes);
-        let shortest_latency = latency * 9 / 10;
+        let min_latency = latency * 9 / 10;
         cluster.network(Network {
-            shortest_latency,
-            longest_latency: latency,
+            min_latency,
+            max_latency: latency,
             ..Network::default()
         });
         Self {

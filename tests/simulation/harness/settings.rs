@@ -125,11 +125,11 @@ impl Settings {
     /// nothing else can leave a key behind.
     pub(crate) fn with_several_connections(random: &SimRandom) -> Self {
         let settings = Self::valid(random);
-        let longest_spike = settings.ttl / 4;
+        let max_spike = settings.ttl / 4;
         let network = Network {
             connections: 3,
             spikes: 0.3,
-            longest_spike,
+            max_spike,
             ..Network::default()
         };
         Self {
@@ -176,7 +176,7 @@ impl Settings {
     pub(crate) fn cleanup_is_complete_with(&self, ttl: Duration) -> bool {
         let network = &self.network;
         let calls_know_the_outcome = network.close_early == 0.0 && network.duplicate == 0.0;
-        let in_time = network.longest_spike.max(network.longest_latency) <= ttl / 4;
+        let in_time = network.max_spike.max(network.max_latency) <= ttl / 4;
         let fails = self.crashes || network.lose_request > 0.0 || network.lose_reply > 0.0;
         let releases_succeed = !fails || ttl >= ENOUGH_FOR_RELEASES;
         calls_know_the_outcome && in_time && releases_succeed && !self.leases
@@ -230,8 +230,8 @@ fn network(random: &SimRandom, node_timeout: Duration, ttl: Duration) -> Network
     // A round trip can take a little longer than the node timeout.
     let longest = random.between(Duration::from_micros(20), node_timeout * 6 / 10);
     let reliable = Network {
-        shortest_latency: longest / up_to(random, 10),
-        longest_latency: longest,
+        min_latency: longest / up_to(random, 10),
+        max_latency: longest,
         connections: 1 + index(random, 3),
         ..Network::default()
     };
@@ -247,14 +247,14 @@ fn network(random: &SimRandom, node_timeout: Duration, ttl: Duration) -> Network
             lose_reply: zero_or_often(random),
             silence: 0.3,
             spikes: zero_or_often(random),
-            longest_spike: longest.max(ttl / 4),
+            max_spike: longest.max(ttl / 4),
             ..reliable
         },
         _ => Network {
             lose_request: zero_or_often(random),
             lose_reply: zero_or_often(random),
             spikes: zero_or_often(random),
-            longest_spike: longest.max(ttl * 2),
+            max_spike: longest.max(ttl * 2),
             close_early: zero_or_often(random),
             duplicate: zero_or_often(random),
             ..reliable

@@ -64,7 +64,7 @@ enum Usage {
     Contended,
     Fenced,
     Adopted,
-    Reentrant,
+    ReentrantLock,
     SeveralResources,
     Permit,
     Reader,
@@ -85,7 +85,7 @@ impl Usage {
         Self::Contended,
         Self::Fenced,
         Self::Adopted,
-        Self::Reentrant,
+        Self::ReentrantLock,
         Self::SeveralResources,
         Self::Permit,
         Self::Reader,
@@ -163,8 +163,8 @@ impl Conditions {
 
     fn network(&self) -> Network {
         Network {
-            shortest_latency: self.shortest_round_trip / 2,
-            longest_latency: self.round_trip / 2,
+            min_latency: self.shortest_round_trip / 2,
+            max_latency: self.round_trip / 2,
             ..Network::default()
         }
     }
@@ -227,7 +227,7 @@ fn run_program(
     cluster.network(conditions.network());
     if variant == Variant::BareMajority {
         for node in &cluster.nodes()[nodes / 2 + 1..] {
-            node.crash_and_forget();
+            node.crash_with_data_loss();
             node.restart();
         }
         // Otherwise, two failed renewals can each find one key missing. With such distant nodes,
@@ -316,7 +316,7 @@ impl Holder {
                     .run(|term: Term| self.work(Some(term.loss_signal())))
                     .await;
             }
-            Usage::Reentrant => {
+            Usage::ReentrantLock => {
                 let owner = lock.reentrant();
                 let _outer = owner.acquire().await?;
                 let inner = owner.acquire().await?;

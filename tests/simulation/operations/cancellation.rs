@@ -235,7 +235,7 @@ fn a_vote_after_the_release_of_a_lease_expires_with_its_ttl() {
     let delays = Network {
         connections: 3,
         spikes: 0.4,
-        longest_spike: 50 * MS,
+        max_spike: 50 * MS,
         ..Network::default()
     };
     let scenario = scripted(|recorder| {
@@ -268,13 +268,13 @@ fn a_dropped_extend_does_not_change_the_guard() {
         let fixture = CancellationTest::new(seed);
         let guard = fixture.acquire();
         fixture.sim.advance(TTL / 2);
-        let before = guard.lease().until();
+        let before = guard.lease().valid_until();
         let done = fixture.poll_and_drop(guard.extend(TTL), polls, pause);
         assert!(guard.is_valid());
         if done {
-            assert!(guard.lease().until() > before);
+            assert!(guard.lease().valid_until() > before);
         } else {
-            assert_eq!(guard.lease().until(), before);
+            assert_eq!(guard.lease().valid_until(), before);
         }
         drop(guard);
         assert!(

@@ -51,14 +51,14 @@ impl ClientWorkload {
     ) {
         let mut body = pin!(body);
         let limit = lease
-            .until()
+            .valid_until()
             .map(|until| until.after(self.settings.max_hold));
         poll_fn(|cx| {
             self.invariants
                 .body_polled(self.number, lease.resource(), lease.token());
             let now = self.sim.without_stalls(|| self.client.now());
             let end = if self.settings.renewal == Renewal::off() {
-                lease.until()
+                lease.valid_until()
             } else {
                 limit
             };
@@ -101,7 +101,7 @@ impl ClientWorkload {
     /// quorum remains.
     pub(crate) fn expect_loss_if_certain(&self, error: &Error) {
         let refused = |node: &&NodeResult<NodeResponse>| {
-            matches!(node.answer(), Ok(NodeResponse::Vote(Vote::Refused(_))))
+            matches!(node.response(), Ok(NodeResponse::Vote(Vote::Refused(_))))
         };
         let certain = error.report().is_some_and(|report| {
             report.nodes().iter().filter(refused).count() >= report.quorum().blocking_minority()
@@ -180,7 +180,7 @@ impl ClientWorkload {
     }
 
     pub(crate) fn cancel_point(&self) -> CancelPoint {
-        let longest = self.settings.network.longest_latency * 3;
+        let longest = self.settings.network.max_latency * 3;
         match self.random().below(8) {
             0 => CancelPoint::AfterPolls(1 + self.random().below(12)),
             1 => CancelPoint::After(self.random().between(Duration::ZERO, longest)),

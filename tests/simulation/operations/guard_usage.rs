@@ -60,7 +60,7 @@ impl ClientWorkload {
                     "loss reported: expired"
                 }
                 Some(LossReason::Expired) => "loss reported: expired while renewing",
-                Some(LossReason::HeldTooLong) => "loss reported: held too long",
+                Some(LossReason::MaxHoldExceeded) => "loss reported: held too long",
                 Some(_) => "loss reported: quorum",
             });
         };
@@ -146,7 +146,7 @@ impl ClientWorkload {
                 .await
             {
                 Some(release) if release.is_released() => self.saw("released"),
-                Some(release) if release.outcome() == ReleaseOutcome::Kept => self.saw("kept"),
+                Some(release) if release.outcome() == ReleaseOutcome::Deferred => self.saw("kept"),
                 Some(_) => self.saw("released too late"),
                 None => self.saw("release cancelled"),
             },
@@ -164,7 +164,8 @@ impl ClientWorkload {
             Some(Ok(guard)) => {
                 self.saw("adopted");
                 self.expect_valid(&guard);
-                let expired = self.sim.without_stalls(|| Some(self.client.now())) >= lease.until();
+                let expired =
+                    self.sim.without_stalls(|| Some(self.client.now())) >= lease.valid_until();
                 if self.settings.stalls == 0.0 && expired {
                     let number = self.number;
                     self.recorder.fail(

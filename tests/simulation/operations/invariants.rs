@@ -64,7 +64,7 @@ impl Invariants {
             state.hold_count += 1;
             let number = state.hold_count;
             let (client, acquired, lease) = (client.clone(), client.now(), guard.lease());
-            let until = lease.until().unwrap_or_default();
+            let until = lease.valid_until().unwrap_or_default();
             let hold = TrackedHold {
                 client,
                 client_number,
@@ -303,7 +303,7 @@ impl Invariants {
 
     fn is_kept(&self, resource: &Resource, token: &Token, until: Moment) -> bool {
         let keeps = |node: &&MemoryNode| {
-            node.end_of_key(resource, token)
+            node.key_expiry(resource, token)
                 .is_some_and(|end| end >= until)
         };
         self.nodes.iter().filter(keeps).count() > self.nodes.len() / 2

@@ -21,7 +21,7 @@ fn a_hung_minority_costs_no_time() {
             cluster.nodes()[index(sim.random(), 5)].hang();
         }
         // Messages that would arrive at the same time are a nanosecond apart.
-        let round_trip = Network::default().longest_latency * 2 + Duration::from_nanos(10);
+        let round_trip = Network::default().max_latency * 2 + Duration::from_nanos(10);
         let expect_round_trip = |what: &str, start| {
             let took = sim.now().since(start);
             assert!(took <= round_trip, "{what} took {took:?}");

@@ -184,7 +184,7 @@ impl SimRun {
                 grace,
                 ..
             } = &*self.settings;
-            let expiry = network.longest_spike + *ttl * 3 + *grace;
+            let expiry = network.max_spike + *ttl * 3 + *grace;
             self.sim.sleep(expiry + expiry / 50).await;
         }
         for node in self.cluster.nodes() {
@@ -212,7 +212,7 @@ impl SimRun {
             self.freezes.frozen(client, start, now.after(*ttl))
         });
         let frozen = frozen.max().unwrap_or_default();
-        let messages = (network.longest_spike + network.longest_latency) * 2;
+        let messages = (network.max_spike + network.max_latency) * 2;
         // Allow for the longest pause between release retries, plus the time of the retries
         // themselves.
         let mut longest = Duration::from_secs(1) + MS * 10 + messages + frozen;

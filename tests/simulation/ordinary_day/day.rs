@@ -262,8 +262,8 @@ impl Day {
 
     fn slow_down(&self, shortest_round_trip: Duration) {
         self.fleet.cluster.network(Network {
-            shortest_latency: shortest_round_trip / 2,
-            longest_latency: LONGEST_ROUND_TRIP / 2,
+            min_latency: shortest_round_trip / 2,
+            max_latency: LONGEST_ROUND_TRIP / 2,
             ..Network::default()
         });
     }

@@ -39,8 +39,8 @@ fn check(round_trip: [Duration; 2], settings: fn(RedlockBuilder) -> RedlockBuild
     let redlock = settings(fleet.builder(Duration::ZERO)).build().unwrap();
     rate(&fleet, &redlock, 1);
     fleet.cluster.network(Network {
-        shortest_latency: round_trip[0] / 2,
-        longest_latency: round_trip[1] / 2,
+        min_latency: round_trip[0] / 2,
+        max_latency: round_trip[1] / 2,
         ..Network::default()
     });
     let rate = rate(&fleet, &redlock, 20);

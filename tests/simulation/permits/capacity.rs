@@ -189,11 +189,11 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
             sim.step_time(Duration::ZERO);
             cluster.heal();
             // Keep the latency below even the shortest node timeout.
-            let longest_latency = (settings.node_timeout / 4).min(settings.ttl / 100);
-            let shortest_latency = longest_latency / 10;
+            let max_latency = (settings.node_timeout / 4).min(settings.ttl / 100);
+            let min_latency = max_latency / 10;
             cluster.network(Network {
-                shortest_latency,
-                longest_latency,
+                min_latency,
+                max_latency,
                 ..Network::default()
             });
             clients
@@ -213,7 +213,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
             }
             if !settings.cleanup_is_complete_with(settings.ttl.min(GATE_TTL)) {
                 // Wait for the remaining keys to expire.
-                let expiry = settings.network.longest_spike + settings.ttl * 3 + settings.grace;
+                let expiry = settings.network.max_spike + settings.ttl * 3 + settings.grace;
                 sim.sleep(expiry + expiry / 50).await;
             }
             let left = keys().count();

@@ -59,11 +59,11 @@ fn run(seed: u64, hold: Duration, faults: fn(&SimRuntime, &SimCluster)) -> Usage
     let sim = SimRuntime::new(seed);
     let _shut_down = ShutDownOnDrop(sim.clone());
     let cluster = SimCluster::new(&sim, 5);
-    let shortest_latency = MS / 10;
-    let longest_latency = MS * 3 / 10;
+    let min_latency = MS / 10;
+    let max_latency = MS * 3 / 10;
     cluster.network(Network {
-        shortest_latency,
-        longest_latency,
+        min_latency,
+        max_latency,
         ..Network::default()
     });
     faults(&sim, &cluster);

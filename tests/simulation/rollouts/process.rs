@@ -145,7 +145,7 @@ impl Process {
         let time = TTL * 9 / 10;
         let kept_until = self.sim.now().after(time);
         let lock = self.redlock.lock(self.one_of("minimum"));
-        let Some(guard) = briefly(lock.hold_at_least(time)).await? else {
+        let Some(guard) = briefly(lock.min_hold(time)).await? else {
             return Ok("minimum hold, taken");
         };
         checker.acquired(&guard, kept_until);

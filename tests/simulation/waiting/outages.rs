@@ -148,7 +148,7 @@ fn only_waiters_outlast_a_quarantine() {
     let redlock = fleet.process();
     let job = redlock.once("job", 1, 15 * SECOND);
     let (_guard, mark) = fleet.sim.block_on(job.acquire()).unwrap().unwrap();
-    node.crash_and_forget();
+    node.crash_with_data_loss();
     node.restart();
     let took = fleet.time(mark.set().map(|marked| drop(marked.unwrap_err())));
     assert!((15 * SECOND..16 * SECOND).contains(&took), "{took:?}");

@@ -347,7 +347,7 @@ fn a_waiter_whose_ticket_was_lost_gets_the_lock() {
     fleet
         .nodes()
         .iter()
-        .for_each(|node| node.forget_queue(&name()));
+        .for_each(|node| node.clear_queue(&name()));
     fleet.keep_busy(4, |redlock| redlock.lock("r"));
     fleet.poll_for(100 * MS, &mut waiter);
     drop(guard);
@@ -399,7 +399,7 @@ fn a_waiter_does_not_wake_itself_on_a_node_that_the_holder_lacks() {
     assert!(attempts <= 5, "{attempts} attempts");
     assert!(
         fleet.nodes()[0]
-            .end_of_key(&name(), guard.token())
+            .key_expiry(&name(), guard.token())
             .is_some(),
         "the key is restored"
     );

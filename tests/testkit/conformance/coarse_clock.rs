@@ -10,8 +10,8 @@ use redlock_testkit::conformance::{Finding, Rule, Subject, check};
 use redlocks::{
     node::{LockNode, NodeError, async_trait},
     records::{
-        OldRecord, Record, RecordConnection, RecordKey, RecordNode, RecordStore, Snapshot,
-        StoreTime,
+        Record, RecordConnection, RecordKey, RecordNode, RecordStore, Snapshot, StoreTime,
+        VersionedRecord,
     },
 };
 
@@ -55,7 +55,11 @@ impl RecordConnection for Coarse {
         Ok(Snapshot::with_versions(now, found))
     }
 
-    async fn swap(&mut self, old: Option<&OldRecord>, new: &Record) -> Result<bool, NodeError> {
+    async fn compare_and_swap(
+        &mut self,
+        old: Option<&VersionedRecord>,
+        new: &Record,
+    ) -> Result<bool, NodeError> {
         let mut records = self.records.lock().unwrap();
         let current = records.get(&new.key).map(|(_, version)| *version);
         let expected = old.map(|old| old.version().unwrap().parse().unwrap());

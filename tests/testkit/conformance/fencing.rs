@@ -27,10 +27,10 @@ impl Node {
         if free && self.has(FencesAreOnlyTheClock) {
             // Lets the clock advance, as it does between the requests to a real store.
             tokio::time::sleep(Duration::from_millis(1)).await;
-            locks.forget_counter(resource);
+            locks.clear_counter(resource);
         }
         if free && self.has(CountersExpireWithTheirKeys) {
-            locks.forget_counter(resource);
+            locks.clear_counter(resource);
         }
         let fence = match self.defect {
             Some(IgnoresTheRequestedFence) => Fence::default(),

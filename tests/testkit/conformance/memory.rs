@@ -20,13 +20,13 @@ impl Subject for Memory {
         Arc::new(TokioRuntime::new())
     }
 
-    async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {
+    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Lacking> {
         Ok(Arc::new(MemoryNode::named("b")))
     }
 
     async fn open_in_quarantine(&self, max_ttl: Ttl) -> Result<Arc<dyn LockNode>, Lacking> {
         self.0.restart_policy(RestartPolicy::Quarantine { max_ttl });
-        self.0.crash_and_forget();
+        self.0.crash_with_data_loss();
         self.0.restart();
         Ok(self.open().await)
     }

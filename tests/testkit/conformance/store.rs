@@ -119,7 +119,7 @@ impl Subject for DefectiveStore {
         Arc::new(TokioRuntime::new())
     }
 
-    async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {
+    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Lacking> {
         Ok(Store::new().open(self.defect))
     }
 
@@ -153,7 +153,7 @@ impl Subject for DefectiveStore {
         Ok(())
     }
 
-    async fn forget_prepared(&self) -> Result<(), Lacking> {
+    async fn flush_script_cache(&self) -> Result<(), Lacking> {
         self.store.prepared.store(false, SeqCst);
         Ok(())
     }
@@ -171,7 +171,7 @@ impl Subject for DefectiveStore {
                 .restart_policy(RestartPolicy::Quarantine { max_ttl });
         }
         self.store.extras().max_ttl = Some(max_ttl);
-        self.store.locks.crash_and_forget();
+        self.store.locks.crash_with_data_loss();
         self.store.locks.restart();
         Ok(self.open().await)
     }

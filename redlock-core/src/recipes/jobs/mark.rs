@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// A handle for marking one run of a scheduled job as done, returned by
-/// [`Once::acquire`](crate::Once::acquire).
+/// [`Job::acquire`](crate::Job::acquire).
 ///
 /// If the mark is dropped without being set, the job is reported as [failed](JobOutcome::Failed).
 #[derive(Clone, Debug)]
@@ -176,7 +176,7 @@ impl Mark {
         let keys = acquisition.run_step(reads).await?;
         // A single node is enough, because the key is never set before the job finishes.
         for node in keys.iter().flat_map(Status::nodes) {
-            if matches!(node.answer(), Ok(KeyState::Held { token, .. }) if self.is_of_this_run(token))
+            if matches!(node.response(), Ok(KeyState::Held { token, .. }) if self.is_of_this_run(token))
             {
                 return Ok(true);
             }
@@ -257,7 +257,7 @@ impl<'a> MarkWatch<'a> {
             return Ok(true);
         }
         if runtime.now().since(self.unmarked_at) >= self.lifetime {
-            return Err(Error::WindowPassed {
+            return Err(Error::WindowElapsed {
                 mark: self.mark.candidates[0].clone(),
             });
         }

@@ -258,8 +258,8 @@ fn a_lock_cannot_be_extended_beyond_its_maximum_hold_time() {
     assert_eq!(step, ExtensionStep::Extended(at(1500)));
     assert!(lock.is_at_max_hold());
     let loss = lock.extend(ttl(1000), at(1500)).unwrap_err();
-    assert_eq!(loss.reason, LossReason::HeldTooLong);
-    assert_eq!(lock.end(), Some(LockEnd::Lost(LossReason::HeldTooLong)));
+    assert_eq!(loss.reason, LossReason::MaxHoldExceeded);
+    assert_eq!(lock.end(), Some(LockEnd::Lost(LossReason::MaxHoldExceeded)));
 }
 
 #[test]

@@ -148,7 +148,10 @@ fn a_loss_reason_is_a_clause_about_the_lock() {
             LossReason::QuorumLost,
             "its key no longer exists on a quorum of nodes",
         ),
-        (LossReason::HeldTooLong, "it reached its maximum hold time"),
+        (
+            LossReason::MaxHoldExceeded,
+            "it reached its maximum hold time",
+        ),
     ] {
         assert_eq!(reason.to_string(), text);
     }

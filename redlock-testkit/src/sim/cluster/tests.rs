@@ -57,8 +57,8 @@ impl LinkTest {
 #[test]
 fn requests_and_replies_have_a_latency() {
     let fixture = fixture(Network {
-        shortest_latency: 2 * MS,
-        longest_latency: 3 * MS,
+        min_latency: 2 * MS,
+        max_latency: 3 * MS,
         ..Network::default()
     });
     let start = fixture.sim.now();
@@ -114,8 +114,8 @@ fn a_request_arrives_although_its_call_was_dropped() {
 fn a_call_can_fail_before_its_request_arrives() {
     let fixture = fixture(Network {
         close_early: 1.0,
-        shortest_latency: 5 * MS,
-        longest_latency: 10 * MS,
+        min_latency: 5 * MS,
+        max_latency: 10 * MS,
         ..Network::default()
     });
     fixture.acquire("a").unwrap().unwrap_err();

@@ -57,7 +57,7 @@ impl SubscriptionTest {
             let reply = self.node().call(&request).now_or_never().unwrap();
             assert_eq!(reply.unwrap().vote, Vote::granted());
         }
-        self.node().forget_queue(&self.orders);
+        self.node().clear_queue(&self.orders);
         Notification::new(Some(ticket))
     }
 
@@ -79,8 +79,8 @@ impl SubscriptionTest {
 fn a_notification_takes_the_latency_of_the_network() {
     let fixture = fixture(1);
     let slow = Network {
-        shortest_latency: 5 * MS,
-        longest_latency: 9 * MS,
+        min_latency: 5 * MS,
+        max_latency: 9 * MS,
         ..Network::default()
     };
     fixture.cluster.network(slow);

@@ -26,7 +26,7 @@ pub(crate) fn ends_at_max_hold_if_forgotten(recorder: &Recorder) -> CheckResult 
         format!("held for {free:?}, not {max_hold:?}")
     })?;
     let reason = loss.reason();
-    check(reason == Some(LossReason::HeldTooLong), || {
+    check(reason == Some(LossReason::MaxHoldExceeded), || {
         format!("the loss was {reason:?}")
     })
 }
@@ -69,7 +69,7 @@ pub(crate) fn is_kept_for_the_minimum_hold_time(recorder: &Recorder) -> CheckRes
     let min_hold = fixture.random().between(PAUSE, TTL * 98 / 100);
     let redlock = redlock.build().expect("valid");
     let start = fixture.sim.now();
-    let lock = redlock.lock("r").hold_at_least(min_hold);
+    let lock = redlock.lock("r").min_hold(min_hold);
     let guard = fixture
         .sim
         .block_on(lock.try_acquire())

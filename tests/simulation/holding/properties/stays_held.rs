@@ -32,7 +32,7 @@ pub(crate) fn survives_failures_of_single_nodes(recorder: &Recorder) -> CheckRes
             fixture.sim.advance(random.between(Duration::ZERO, TTL * 2));
             node.resume();
         } else {
-            node.crash_and_forget();
+            node.crash_with_data_loss();
             fixture
                 .sim
                 .advance(random.between(Duration::ZERO, TTL / 10));
@@ -138,7 +138,7 @@ pub(crate) fn counts_only_kept_keys(recorder: &Recorder) -> CheckResult {
         let until = client.true_time(client.now().after(loss.remaining()));
         let ends = all_nodes
             .iter()
-            .filter_map(|node| node.end_of_key(&resource, &token));
+            .filter_map(|node| node.key_expiry(&resource, &token));
         let kept = ends.filter(|end| *end >= until).count();
         if loss.is_valid() && until > before && kept <= nodes / 2 {
             let mut found = found.lock().expect("no other user panics");
@@ -202,8 +202,8 @@ pub(crate) fn can_be_extended_while_renewed(recorder: &Recorder) -> CheckResult 
     let fastest = SHORT_TTL * 13 / 100;
     let slowest = SHORT_TTL * 16 / 100;
     let slow = Network {
-        shortest_latency: fastest,
-        longest_latency: slowest,
+        min_latency: fastest,
+        max_latency: slowest,
         ..Network::default()
     };
     fixture.cluster.network(slow);

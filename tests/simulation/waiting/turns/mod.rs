@@ -95,8 +95,8 @@ fn run(recorder: &Recorder, draw: fn(&SimRandom) -> TurnSettings) {
     sim.note(format_args!("{settings:?}"));
     let cluster = SimCluster::new(&sim, settings.nodes);
     cluster.network(Network {
-        shortest_latency: settings.latency / up_to(random, 4),
-        longest_latency: settings.latency,
+        min_latency: settings.latency / up_to(random, 4),
+        max_latency: settings.latency,
         ..Network::default()
     });
     let turns = Arc::new(Mutex::new(Turns::new(recorder, &cluster, &settings)));

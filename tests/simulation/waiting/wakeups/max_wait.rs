@@ -26,7 +26,7 @@ impl MaxWait {
         match settings.notifications {
             Notifications::Reliable => Self::with_notifications(
                 settings,
-                settings.network.longest_latency,
+                settings.network.max_latency,
                 settings.node_timeout,
             ),
             Notifications::Unreliable => Self::without_notifications(settings),
@@ -35,7 +35,7 @@ impl MaxWait {
 
     /// The limit after all faults have ended.
     pub(super) fn after_faults(settings: &WaitSettings) -> Self {
-        let latency = redlock_testkit::Network::default().longest_latency;
+        let latency = redlock_testkit::Network::default().max_latency;
         Self::with_notifications(settings, latency, settings.node_timeout)
     }
 
@@ -76,10 +76,7 @@ impl MaxWait {
     /// * the latency of the reply that reports the key's remaining TTL, plus clock drift;
     /// * a pause of the retry policy, for attempts that too few nodes answer.
     fn without_notifications(settings: &WaitSettings) -> Self {
-        let latency = settings
-            .network
-            .longest_latency
-            .max(settings.network.longest_spike);
+        let latency = settings.network.max_latency.max(settings.network.max_spike);
         let clocks = settings.ttl.mul_f64(0.02);
         let pause = settings.longest_pause;
         // Nodes round remaining times to milliseconds.

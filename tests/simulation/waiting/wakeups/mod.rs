@@ -257,7 +257,7 @@ impl WaitRun {
             assert!(waiter.redlock.flush(FLUSH_LIMIT).await);
         }
         let network = &self.settings.network;
-        let mut pause = network.longest_latency.max(network.longest_spike) * 2;
+        let mut pause = network.max_latency.max(network.max_spike) * 2;
         if self.settings.notifications == Notifications::Unreliable {
             // Wait for the expiry of keys that cleanup did not know about.
             pause += self.settings.ttl * 3;

@@ -101,8 +101,8 @@ impl WaitSettings {
 
 fn reliable_network(random: &SimRandom, longest: Duration) -> Network {
     Network {
-        shortest_latency: longest / up_to(random, 10),
-        longest_latency: longest,
+        min_latency: longest / up_to(random, 10),
+        max_latency: longest,
         connections: 1 + index(random, 3),
         duplicate_notification: zero_or_often(random),
         ..Network::default()
@@ -117,7 +117,7 @@ fn unreliable_network(random: &SimRandom, longest: Duration, ttl: Duration) -> N
         lose_reply: zero_or_often(random) / 2.0,
         silence: zero_or_often(random),
         spikes: zero_or_often(random),
-        longest_spike: longest.max(ttl / 8),
+        max_spike: longest.max(ttl / 8),
         ..reliable_network(random, longest)
     }
 }

@@ -249,7 +249,7 @@ impl Waiter {
 
     /// Usually a few message latencies, and sometimes much longer.
     fn pause(&self) -> Duration {
-        let messages = self.settings.network.longest_latency * 6;
+        let messages = self.settings.network.max_latency * 6;
         let longest = if self.random().chance(0.8) {
             messages
         } else {
