@@ -42,13 +42,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// The router's shared state.
-pub type Shop = (Redlock, PgPool, TaskTracker);
+pub type AppState = (Redlock, PgPool, TaskTracker);
 
 /// Handles an order. If the client disconnects, axum cancels this future, which would release the
 /// lock without stopping an in-flight insert. To prevent that, a spawned task owns both the guard
 /// and the work.
 pub async fn order(
-    State((redlock, pool, tasks)): State<Shop>,
+    State((redlock, pool, tasks)): State<AppState>,
     Path(customer): Path<i64>,
 ) -> StatusCode {
     let task = tasks.spawn(order_with_lock(redlock, pool, customer));

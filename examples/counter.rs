@@ -7,8 +7,8 @@
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     use std::time::Duration;
 
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [file, tasks, times, urls @ ..] = &arguments[..] else {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [file, tasks, times, urls @ ..] = &args[..] else {
         return Err("usage: counter FILE TASKS TIMES URL…".into());
     };
     let tasks: usize = tasks.parse()?;
@@ -22,9 +22,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         workers.push(tokio::spawn(async move {
             for _ in 0..times {
                 let guard = lock.clone().timeout(Duration::from_secs(60)).await?;
-                let counted: u64 = tokio::fs::read_to_string(&file).await?.trim().parse()?;
+                let count: u64 = tokio::fs::read_to_string(&file).await?.trim().parse()?;
                 tokio::task::yield_now().await;
-                tokio::fs::write(&file, (counted + 1).to_string()).await?;
+                tokio::fs::write(&file, (count + 1).to_string()).await?;
                 guard.release().await;
             }
             Ok::<(), Box<dyn std::error::Error + Send + Sync>>(())

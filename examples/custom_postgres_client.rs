@@ -46,31 +46,34 @@ impl Connector for Deadpool {
     async fn connect(&self, timeout: Duration) -> Result<Box<dyn Connection>, ClientError> {
         let connect = async {
             let client = self.0.get().await.map_err(|error| match error {
-                PoolError::Backend(error) => translate(error),
+                PoolError::Backend(error) => client_error(error),
                 other => ClientError::new(FailureKind::Unreachable, other.to_string()),
             })?;
             // If the previous user left a transaction open, our locks would never be committed.
-            client.batch_execute("ROLLBACK").await.map_err(translate)?;
+            client
+                .batch_execute("ROLLBACK")
+                .await
+                .map_err(client_error)?;
             Ok(Object::take(client))
         };
-        Ok(Box::new(Taken(within(timeout, connect).await?)))
+        Ok(Box::new(DetachedClient(within(timeout, connect).await?)))
     }
 }
 
-struct Taken(ClientWrapper);
+struct DetachedClient(ClientWrapper);
 
 #[async_trait]
-impl Connection for Taken {
+impl Connection for DetachedClient {
     async fn call(&mut self, sql: &str, parameter: &str) -> Result<String, ClientError> {
         let row = self
             .0
             .query_typed_one(sql, &[(&parameter, Type::TEXT)])
             .await;
-        row.and_then(|row| row.try_get(0)).map_err(translate)
+        row.and_then(|row| row.try_get(0)).map_err(client_error)
     }
 
     async fn script(&mut self, sql: &str) -> Result<Option<String>, ClientError> {
-        let messages = self.0.simple_query(sql).await.map_err(translate)?;
+        let messages = self.0.simple_query(sql).await.map_err(client_error)?;
         Ok(messages.iter().rev().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
             _ => None,
@@ -78,7 +81,7 @@ impl Connection for Taken {
     }
 }
 
-fn translate(error: tokio_postgres::Error) -> ClientError {
+fn client_error(error: tokio_postgres::Error) -> ClientError {
     match error.as_db_error() {
         Some(error) => ClientError::from_sqlstate(error.code().code(), error.message()),
         None => ClientError::new(FailureKind::Closed, error.to_string()),

@@ -20,7 +20,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // This stands in for your application's existing connection.
     let manager = ConnectionManager::new(redis::Client::open(url)?).await?;
 
-    let node = Node::new(Managed(manager.clone()))?;
+    let node = Node::new(ManagerAdapter(manager.clone()))?;
     let redlock = Redlock::builder().node(node).build()?;
     redlock
         .lock("newsletter")
@@ -32,9 +32,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// An adapter for `ConnectionManager`. It doesn't support pub/sub, so waiters fall back to polling.
 #[derive(Clone)]
 #[expect(missing_debug_implementations, reason = "the manager has no `Debug`")]
-pub struct Managed(pub ConnectionManager);
+pub struct ManagerAdapter(pub ConnectionManager);
 
-impl Connection for Managed {
+impl Connection for ManagerAdapter {
     async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
         let mut request = redis::cmd(command.name());
         for argument in command.arguments() {
@@ -43,12 +43,12 @@ impl Connection for Managed {
         request
             .query_async(&mut self.0.clone())
             .await
-            .map(value)
+            .map(convert_reply)
             .map_err(client_error)
     }
 }
 
-fn value(reply: redis::Value) -> Value {
+fn convert_reply(reply: redis::Value) -> Value {
     match reply {
         redis::Value::Nil => Value::Nil,
         redis::Value::Okay => Value::ok(),
@@ -57,7 +57,9 @@ fn value(reply: redis::Value) -> Value {
         redis::Value::SimpleString(text) | redis::Value::VerbatimString { text, .. } => {
             Value::Bytes(text.into_bytes())
         }
-        redis::Value::Array(values) => Value::Array(values.into_iter().map(value).collect()),
+        redis::Value::Array(values) => {
+            Value::Array(values.into_iter().map(convert_reply).collect())
+        }
         _ => Value::Other,
     }
 }

@@ -31,8 +31,8 @@ type Timer = (Instant, oneshot::Sender<()>);
 
 impl ThreadRuntime {
     fn start() -> Arc<Self> {
-        let (timers, new) = channel();
-        thread::spawn(move || run_timers(&new));
+        let (timers, receiver) = channel();
+        thread::spawn(move || run_timers(&receiver));
         Arc::new(Self {
             origin: Instant::now(),
             timers,
@@ -64,7 +64,7 @@ impl Runtime for ThreadRuntime {
     }
 }
 
-fn run_timers(new: &Receiver<Timer>) {
+fn run_timers(receiver: &Receiver<Timer>) {
     let mut timers: Vec<Timer> = Vec::new();
     loop {
         let now = Instant::now();
@@ -73,7 +73,7 @@ fn run_timers(new: &Receiver<Timer>) {
             let _ = wake.send(());
         }
         let next = timers.iter().map(|(at, _)| at.duration_since(now)).min();
-        match new.recv_timeout(next.unwrap_or(Duration::from_secs(3600))) {
+        match receiver.recv_timeout(next.unwrap_or(Duration::from_secs(3600))) {
             Ok(timer) => timers.push(timer),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,

@@ -40,42 +40,45 @@ fn access(key: &str, fence: Fence) -> Cmd {
 
 /// Records a new holder's fencing token and returns the current value.
 pub async fn enter(
-    server: &mut MultiplexedConnection,
+    connection: &mut MultiplexedConnection,
     key: &str,
     fence: Fence,
 ) -> RedisResult<Result<Option<Vec<u8>>, StaleFence>> {
-    let reply = access(key, fence).query_async(server).await?;
+    let reply = access(key, fence).query_async(connection).await?;
     Ok(check(fence, reply))
 }
 
 /// Writes the value, unless a later holder has recorded its fencing token.
 pub async fn write(
-    server: &mut MultiplexedConnection,
+    connection: &mut MultiplexedConnection,
     key: &str,
     fence: Fence,
     value: &[u8],
 ) -> RedisResult<Result<(), StaleFence>> {
-    let reply = access(key, fence).arg(value).query_async(server).await?;
+    let reply = access(key, fence)
+        .arg(value)
+        .query_async(connection)
+        .await?;
     Ok(check(fence, reply).map(drop))
 }
 
 /// Interprets the script's reply, which contains the highest fencing token recorded so far.
 fn check(
     fence: Fence,
-    (largest, value): (u64, Option<Vec<u8>>),
+    (highest, value): (u64, Option<Vec<u8>>),
 ) -> Result<Option<Vec<u8>>, StaleFence> {
-    let largest = Fence::new(largest);
-    if largest == fence {
+    let highest = Fence::new(highest);
+    if highest == fence {
         Ok(value)
     } else {
-        Err(StaleFence::new(fence, largest))
+        Err(StaleFence::new(fence, highest))
     }
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let url = std::env::args().nth(1).ok_or("usage: fenced_redis URL")?;
-    let mut server = Client::open(url)?
+    let mut connection = Client::open(url)?
         .get_multiplexed_async_connection()
         .await?;
     let key = format!("redlocks:example:{}", std::process::id());
@@ -91,8 +94,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .renewal(Renewal::off());
     let first_guard = lock.fenced().await?;
     let first_fence = first_guard.fence();
-    enter(&mut server, &key, first_fence).await??;
-    write(&mut server, &key, first_fence, b"apples").await??;
+    enter(&mut connection, &key, first_fence).await??;
+    write(&mut connection, &key, first_fence, b"apples").await??;
     println!("the first client holds the lock with fencing token {first_fence}, then stalls");
 
     let second_guard = second_client
@@ -102,24 +105,24 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .await?;
     let second_fence = second_guard.fence();
     println!("the second client holds the lock with fencing token {second_fence} and writes");
-    let mut cart = enter(&mut server, &key, second_fence)
+    let mut cart = enter(&mut connection, &key, second_fence)
         .await??
         .unwrap_or_default();
     cart.extend_from_slice(b", pears");
-    write(&mut server, &key, second_fence, &cart).await??;
+    write(&mut connection, &key, second_fence, &cart).await??;
 
     println!("the first client resumes and tries to write");
-    let late = write(&mut server, &key, first_fence, b"no apples").await?;
+    let late = write(&mut connection, &key, first_fence, b"no apples").await?;
     let stale = late.err().ok_or("the stale write was accepted")?;
     println!("    rejected: {stale}");
     // A stale token will never be accepted again, so release the lock instead of retrying.
     first_guard.release().await;
 
-    let result = enter(&mut server, &key, second_fence)
+    let result = enter(&mut connection, &key, second_fence)
         .await??
         .unwrap_or_default();
     println!("result: {}", String::from_utf8(result)?);
-    cmd("DEL").arg(&key).exec_async(&mut server).await?;
+    cmd("DEL").arg(&key).exec_async(&mut connection).await?;
     second_guard.release().await;
     Ok(())
 }

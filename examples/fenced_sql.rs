@@ -39,7 +39,7 @@ pub fn write(
     }
     // Nothing was updated: either the fence is stale, or the row is missing and this query fails.
     let find = "SELECT fence FROM documents WHERE id = ?1";
-    let seen = database.query_row(find, [id], fence_of)?;
+    let seen = database.query_row(find, [id], fence_from_row)?;
     Ok(Err(StaleFence::new(fence, seen)))
 }
 
@@ -77,11 +77,11 @@ pub fn admit(
         return Ok(Ok(()));
     }
     let find = "SELECT fence FROM fences WHERE resource = ?1";
-    let seen = transaction.query_row(find, [resource], fence_of)?;
+    let seen = transaction.query_row(find, [resource], fence_from_row)?;
     Ok(Err(StaleFence::new(fence, seen)))
 }
 
-fn fence_of(row: &Row<'_>) -> rusqlite::Result<Fence> {
+fn fence_from_row(row: &Row<'_>) -> rusqlite::Result<Fence> {
     let number: i64 = row.get(0)?;
     match u64::try_from(number) {
         Ok(number) => Ok(Fence::new(number)),

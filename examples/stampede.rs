@@ -20,14 +20,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let callers = (0..50).map(|_| {
         redlock
             .get_or_compute(&cache, "rates:eur", Duration::from_secs(60))
-            .run(ask_the_bank)
+            .run(fetch_rate)
     });
     let rates = try_join_all(callers).await?;
     println!("{} callers got the rate {}", rates.len(), rates[0]);
     Ok(())
 }
 
-async fn ask_the_bank() -> io::Result<String> {
+async fn fetch_rate() -> io::Result<String> {
     println!("asking the bank");
     tokio::time::sleep(Duration::from_millis(500)).await;
     Ok("1.08".to_owned())

@@ -101,8 +101,8 @@ pub(crate) enum ClientKind {
 }
 
 impl ClientKind {
-    /// Returns the clients that `pairs` and `faults` measure on Redis. The hidden variants belong
-    /// to other benchmarks.
+    /// Returns the clients that `uncontended` and `faults` measure on Redis. The hidden variants
+    /// belong to other benchmarks.
     pub(crate) fn for_redis() -> impl Iterator<Item = Self> {
         Self::value_variants().iter().copied().filter(|kind| {
             kind.to_possible_value()

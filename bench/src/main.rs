@@ -13,20 +13,20 @@ mod machine;
 mod mysql;
 #[cfg(target_os = "linux")]
 mod network;
-mod pairs;
 mod per_key;
 mod postgres;
 mod report;
 mod semaphore;
 mod series;
 mod trace;
+mod uncontended;
 mod worker;
 
 use std::{error::Error, num::NonZeroUsize, path::PathBuf, process::ExitCode};
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::{awake::Awake, client::ClientKind, pairs::Selection};
+use crate::{awake::Awake, client::ClientKind, uncontended::Selection};
 
 /// Measures redlocks with its own servers, and prints Markdown.
 #[derive(Debug, Parser)]
@@ -61,12 +61,12 @@ enum Benchmark {
     PerKey(per_key::Options),
     /// Acquires and releases without contention: latency, pairs per second, processor time and
     /// allocations.
-    Pairs {
+    Uncontended {
         #[command(flatten)]
         selection: Selection,
         /// Another build of this program. Its redlocks clients are measured in the same rounds.
         #[arg(long, value_name = "PROGRAM")]
-        other: Option<PathBuf>,
+        baseline: Option<PathBuf>,
         /// Delays all packets, so that a round trip takes 1 ms.
         #[cfg(target_os = "linux")]
         #[arg(long)]
@@ -111,15 +111,17 @@ fn run(
     }: Cli,
 ) -> Result<(), Failure> {
     #[cfg(target_os = "linux")]
-    if let Benchmark::Pairs { network: true, .. } = benchmark {
+    if let Benchmark::Uncontended { network: true, .. } = benchmark {
         network::delay_packets()?;
     }
     let _awake = settings.awake.then(Awake::start).transpose()?;
     let report = match benchmark {
         Benchmark::PerKey(options) => per_key::measure(&options, &settings),
-        Benchmark::Pairs {
-            selection, other, ..
-        } => pairs::measure(&selection, other, &settings),
+        Benchmark::Uncontended {
+            selection,
+            baseline,
+            ..
+        } => uncontended::measure(&selection, baseline, &settings),
         Benchmark::Faults => faults::measure(&settings),
         Benchmark::HotLock => hot_lock::measure(&settings),
         Benchmark::Postgres => postgres::measure(&settings),

@@ -30,7 +30,7 @@ pub(crate) async fn doctor(common: &Common, args: &Doctor) -> Result<Outcome, Ou
     let mut findings = run_checks(&nodes, args.ttl, timeout);
     for finding in &mut findings {
         finding.is_accepted = args.accept.contains(&finding.kind)
-            || (common.quarantine.is_some() && finding.kind.is_about_restarts());
+            || (common.quarantine.is_some() && finding.kind.is_restart_risk());
     }
     let usable = nodes
         .iter()
@@ -40,19 +40,19 @@ pub(crate) async fn doctor(common: &Common, args: &Doctor) -> Result<Outcome, Ou
     let mut lines = Vec::new();
     for node in &nodes {
         lines.push(node.line());
-        lines.extend(about(Some(&node.label), &findings).map(Finding::line));
+        lines.extend(findings_for(Some(&node.label), &findings).map(Finding::line));
     }
     let count = nodes.len();
     let noun = if count == 1 { "node" } else { "nodes" };
     lines.push(format!(
         "{count} {noun}, {usable} usable, {needed} needed for a quorum"
     ));
-    lines.extend(about(None, &findings).map(Finding::line));
+    lines.extend(findings_for(None, &findings).map(Finding::line));
 
     let has = |severity| {
         findings
             .iter()
-            .any(|finding| finding.open_severity() == severity)
+            .any(|finding| finding.effective_severity() == severity)
     };
     let outcome = if usable < needed {
         Outcome::new(ExitCode::NOT_HELD, "no_quorum")
@@ -61,9 +61,9 @@ pub(crate) async fn doctor(common: &Common, args: &Doctor) -> Result<Outcome, Ou
     } else if has(Severity::Risk) && common.strict {
         Outcome::new(ExitCode::NOT_HELD, "risky")
     } else if has(Severity::Risk) {
-        Outcome::new(ExitCode::DONE, "risky")
+        Outcome::new(ExitCode::SUCCESS, "risky")
     } else {
-        Outcome::new(ExitCode::DONE, "healthy")
+        Outcome::new(ExitCode::SUCCESS, "healthy")
     };
     let nodes: Value = nodes.iter().map(NodeInfo::to_json).collect();
     let findings: Value = findings.iter().map(Finding::to_json).collect();
@@ -116,11 +116,15 @@ async fn read_node(
 }
 
 fn is_usable(node: &NodeInfo, findings: &[Finding]) -> bool {
-    about(Some(&node.label), findings).all(|finding| finding.open_severity() != Severity::Problem)
+    findings_for(Some(&node.label), findings)
+        .all(|finding| finding.effective_severity() != Severity::Problem)
 }
 
 /// Returns the findings for the node with this label, or the deployment-wide findings for `None`.
-fn about<'a>(label: Option<&str>, findings: &'a [Finding]) -> impl Iterator<Item = &'a Finding> {
+fn findings_for<'a>(
+    label: Option<&str>,
+    findings: &'a [Finding],
+) -> impl Iterator<Item = &'a Finding> {
     findings
         .iter()
         .filter(move |finding| finding.node.as_deref() == label)

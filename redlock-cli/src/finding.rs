@@ -4,7 +4,7 @@ use anstyle::{AnsiColor, Style};
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
-use crate::outcome::{MAX_FINDING, single_line};
+use crate::outcome::{MAX_FINDING_LEN, single_line};
 
 /// A problem, risk or note about one node, or about all of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ impl Finding {
     }
 
     /// The severity, or [`Severity::Note`] if the finding is accepted.
-    pub(crate) fn open_severity(&self) -> Severity {
+    pub(crate) fn effective_severity(&self) -> Severity {
         if self.is_accepted {
             Severity::Note
         } else {
@@ -39,22 +39,22 @@ impl Finding {
 
     /// Formats the finding with ANSI colors, which are stripped if the output is not a terminal.
     pub(crate) fn line(&self) -> String {
-        let style = match self.open_severity() {
+        let style = match self.effective_severity() {
             Severity::Problem => AnsiColor::Red.on_default().bold(),
             Severity::Risk => AnsiColor::Yellow.on_default(),
             Severity::Note => Style::new().dimmed(),
         };
-        let severity = name_of(self.kind.severity());
-        let name = name_of(self.kind);
+        let severity = variant_name(self.kind.severity());
+        let name = variant_name(self.kind);
         let accepted = if self.is_accepted { ", accepted" } else { "" };
-        let text = single_line(&self.text, MAX_FINDING);
+        let text = single_line(&self.text, MAX_FINDING_LEN);
         format!("  {style}{severity} [{name}]{accepted}{style:#}: {text}")
     }
 
     pub(crate) fn to_json(&self) -> Value {
         json!({
-            "severity": name_of(self.kind.severity()),
-            "name": name_of(self.kind),
+            "severity": variant_name(self.kind.severity()),
+            "name": variant_name(self.kind),
             "node": self.node,
             "text": self.text,
             "accepted": self.is_accepted,
@@ -81,7 +81,7 @@ pub(crate) enum Kind {
     LockFailed,
     Rejected,
     SameServer,
-    Replica,
+    IsReplica,
     OldVersion,
     // Risks:
     Eviction,
@@ -91,10 +91,10 @@ pub(crate) enum Kind {
     NonDurableCommits,
     StorageEngine,
     MultiPrimary,
-    Memory,
-    Slow,
-    Clock,
-    EvenNumber,
+    MemoryPressure,
+    HighLatency,
+    ClockSkew,
+    EvenNodeCount,
     SingleNode,
     NoNotifications,
     NoSweep,
@@ -103,13 +103,13 @@ pub(crate) enum Kind {
     NoQueue,
     NoListing,
     NoTable,
-    Replicas,
+    HasReplicas,
     InfoDenied,
 }
 
 impl Kind {
     /// Returns `true` if a restart quarantine eliminates this risk.
-    pub(crate) const fn is_about_restarts(self) -> bool {
+    pub(crate) const fn is_restart_risk(self) -> bool {
         matches!(
             self,
             Self::NoPersistence | Self::Appendfsync | Self::Restarted
@@ -117,7 +117,7 @@ impl Kind {
     }
 
     /// Looks up a risk by the name that a node [reports](redlocks::node::NodeInfo::risks).
-    pub(crate) fn of_node_risk(name: &str) -> Option<Self> {
+    pub(crate) fn from_node_risk(name: &str) -> Option<Self> {
         Self::parse_risk(&name.replace('_', "-")).ok()
     }
 
@@ -128,10 +128,10 @@ impl Kind {
             if kind.severity() != Severity::Risk {
                 continue;
             }
-            if name_of(kind) == name {
+            if variant_name(kind) == name {
                 return Ok(kind);
             }
-            risks.push(name_of(kind));
+            risks.push(variant_name(kind));
         }
         Err(format!("expected one of: {}", risks.join(", ")))
     }
@@ -142,7 +142,7 @@ impl Kind {
             | Self::LockFailed
             | Self::Rejected
             | Self::SameServer
-            | Self::Replica
+            | Self::IsReplica
             | Self::OldVersion => Severity::Problem,
             Self::Eviction
             | Self::NoPersistence
@@ -151,10 +151,10 @@ impl Kind {
             | Self::NonDurableCommits
             | Self::StorageEngine
             | Self::MultiPrimary
-            | Self::Memory
-            | Self::Slow
-            | Self::Clock
-            | Self::EvenNumber
+            | Self::MemoryPressure
+            | Self::HighLatency
+            | Self::ClockSkew
+            | Self::EvenNodeCount
             | Self::SingleNode
             | Self::NoNotifications
             | Self::NoSweep => Severity::Risk,
@@ -162,14 +162,14 @@ impl Kind {
             | Self::NoQueue
             | Self::NoListing
             | Self::NoTable
-            | Self::Replicas
+            | Self::HasReplicas
             | Self::InfoDenied => Severity::Note,
         }
     }
 }
 
 /// The name of a variant in kebab case.
-fn name_of(variant: impl ValueEnum) -> String {
+fn variant_name(variant: impl ValueEnum) -> String {
     let value = variant
         .to_possible_value()
         .expect("no variant has #[value(skip)]");
@@ -181,13 +181,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_risk_of_a_database_has_a_kind() {
+    fn database_risks_map_to_finding_kinds() {
         for (name, kind) in [
             ("non_durable_commits", Kind::NonDurableCommits),
             ("multi_primary", Kind::MultiPrimary),
             ("storage_engine", Kind::StorageEngine),
         ] {
-            assert_eq!(Kind::of_node_risk(name), Some(kind));
+            assert_eq!(Kind::from_node_risk(name), Some(kind));
         }
     }
 

@@ -1,13 +1,12 @@
-//! The `sql`, `completions` and `manual` subcommands, which generate text without connecting.
+//! The `sql`, `completions` and `man` subcommands, which generate text without connecting.
 
 use std::{fs, io};
 
 use clap::CommandFactory;
-use clap_mangen::Man;
 use redlocks::postgres::PostgresNode;
 
 use crate::{
-    args::{Cli, Common, Completions, Manual},
+    args::{Cli, Common, Completions, Man},
     nodes::{NodeConfig, RecordsConfig, configs},
     outcome::{ExitCode, Outcome},
 };
@@ -37,22 +36,25 @@ pub(crate) fn completions(args: &Completions) -> Outcome {
     generated(&script)
 }
 
-pub(crate) fn manual(args: &Manual) -> Result<Outcome, Outcome> {
-    let failed = |error: io::Error| Outcome::failed(format!("could not write the manual: {error}"));
+pub(crate) fn man(args: &Man) -> Result<Outcome, Outcome> {
+    let failed =
+        |error: io::Error| Outcome::failed(format!("could not write the man pages: {error}"));
     let mut page = Vec::new();
-    match &args.folder {
-        Some(folder) => {
-            fs::create_dir_all(folder).map_err(failed)?;
-            clap_mangen::generate_to(Cli::command(), folder).map_err(failed)?;
+    match &args.dir {
+        Some(dir) => {
+            fs::create_dir_all(dir).map_err(failed)?;
+            clap_mangen::generate_to(Cli::command(), dir).map_err(failed)?;
         }
-        None => Man::new(Cli::command()).render(&mut page).map_err(failed)?,
+        None => clap_mangen::Man::new(Cli::command())
+            .render(&mut page)
+            .map_err(failed)?,
     }
     Ok(generated(&page))
 }
 
 fn generated(text: &[u8]) -> Outcome {
     let text = String::from_utf8_lossy(text);
-    Outcome::new(ExitCode::DONE, "generated")
+    Outcome::new(ExitCode::SUCCESS, "generated")
         .output(text.trim_end())
         .detail("text", text)
 }

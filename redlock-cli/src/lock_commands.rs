@@ -11,7 +11,7 @@ use redlocks::{
 use crate::{
     args::{Common, Extend, Lock, Unlock},
     duration::as_millis,
-    nodes::{TIME_FOR_SLOW_NODES, builder, default_ttl, wait_for_slow_nodes},
+    nodes::{SLOW_NODE_TIMEOUT, builder, default_ttl, wait_for_slow_nodes},
     outcome::{ExitCode, Outcome, responses_to_json},
     overview::holder_to_json,
     signals::Signals,
@@ -49,7 +49,7 @@ pub(crate) async fn lock(common: &Common, args: &Lock) -> Result<Outcome, Outcom
     let lease = guard.lease();
     // Generated tokens are ASCII.
     let token = String::from_utf8_lossy(lease.token().as_bytes());
-    let mut outcome = Outcome::new(ExitCode::DONE, "acquired")
+    let mut outcome = Outcome::new(ExitCode::SUCCESS, "acquired")
         .detail("resource", lease.resource().as_str())
         .detail("token", &*token)
         .detail("ttl_ms", as_millis(lease.ttl().get()))
@@ -97,7 +97,7 @@ pub(crate) async fn acquire(redlock: &Redlock, request: LockRequest<'_>) -> Resu
     }
     // Look up the holder for the error message. The timeout is long enough for `inspect` to finish
     // even if a minority of the nodes hangs.
-    let status = tokio::time::timeout(2 * TIME_FOR_SLOW_NODES, redlock.inspect(name)).await;
+    let status = tokio::time::timeout(2 * SLOW_NODE_TIMEOUT, redlock.inspect(name)).await;
     // The holder may have released the lock in the meantime.
     let status = status
         .ok()
@@ -125,7 +125,7 @@ pub(crate) async fn unlock(common: &Common, args: &Unlock) -> Result<Outcome, Ou
     let name = lease.resource();
     let report = release.report();
     let outcome = match release.outcome() {
-        ReleaseOutcome::Released => Outcome::new(ExitCode::DONE, "released"),
+        ReleaseOutcome::Released => Outcome::new(ExitCode::SUCCESS, "released"),
         ReleaseOutcome::Expired => Outcome::new(ExitCode::NOT_HELD, "not_held")
             .message(format!("{name:?} was not held by this token: {report}")),
         ReleaseOutcome::TakenByAnother => Outcome::new(ExitCode::NOT_HELD, "held_by_another")
@@ -145,7 +145,7 @@ pub(crate) async fn extend(common: &Common, args: &Extend) -> Result<Outcome, Ou
     let extended = redlock.extend(&lease, args.ttl).await;
     wait_for_slow_nodes(&redlock).await;
     let outcome = match extended {
-        Ok(lease) => Outcome::new(ExitCode::DONE, "extended")
+        Ok(lease) => Outcome::new(ExitCode::SUCCESS, "extended")
             .detail("ttl_ms", as_millis(lease.ttl().get()))
             .detail("validity_ms", as_millis(lease.validity())),
         Err(error @ Error::Lost { .. }) => {
@@ -179,8 +179,8 @@ fn read_token(argument: &OsStr, mut stdin: impl io::Read) -> Result<Token, Strin
             .read_to_end(&mut bytes)
             .map_err(|error| format!("could not read a token from standard input: {error}"))?;
         // Other clients' tokens may contain arbitrary bytes, so strip only one trailing newline.
-        if bytes.ends_with(LINE_BREAK) {
-            bytes.truncate(bytes.len() - LINE_BREAK.len());
+        if bytes.ends_with(NEWLINE) {
+            bytes.truncate(bytes.len() - NEWLINE.len());
         }
     } else if let Some(name) = argument.to_str().and_then(|text| text.strip_prefix("env:")) {
         let value = std::env::var_os(name);
@@ -192,7 +192,7 @@ fn read_token(argument: &OsStr, mut stdin: impl io::Read) -> Result<Token, Strin
 }
 
 /// The line break that `echo` appends.
-const LINE_BREAK: &[u8] = if cfg!(windows) { b"\r\n" } else { b"\n" };
+const NEWLINE: &[u8] = if cfg!(windows) { b"\r\n" } else { b"\n" };
 
 #[cfg(test)]
 mod tests {

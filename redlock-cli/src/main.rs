@@ -45,7 +45,7 @@ fn main() -> process::ExitCode {
         Err(error) => print(&common, Outcome::failed(error)),
     };
     #[cfg(unix)]
-    outcome.end_by_interrupt();
+    outcome.reraise_interrupt();
     process::ExitCode::from(outcome.exit_code.0)
 }
 
@@ -68,7 +68,7 @@ async fn execute(common: &Common, command: &Command) -> Outcome {
         Command::Doctor(args) => doctor::doctor(common, args).await,
         Command::Sql => generate::sql(common),
         Command::Completions(args) => Ok(generate::completions(args)),
-        Command::Manual(args) => generate::manual(args),
+        Command::Man(args) => generate::man(args),
     };
     let (Ok(outcome) | Err(outcome)) = result;
     print(common, outcome)
@@ -78,7 +78,7 @@ fn print(common: &Common, mut outcome: Outcome) -> Outcome {
     if let Err(error) = outcome.print(common.format()) {
         print_message(format_args!("could not print the result: {error}"));
         // If the command failed, its own exit code is more useful.
-        if outcome.exit_code == ExitCode::DONE {
+        if outcome.exit_code == ExitCode::SUCCESS {
             outcome.exit_code = ExitCode::FAILED;
         }
     }

@@ -142,7 +142,7 @@ pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, 
 /// unless `--quarantine` sets a lower limit.
 pub(crate) fn default_ttl(common: &Common) -> Duration {
     let ttl = DEFAULT_TTL.max(common.node_timeout.unwrap_or_default().saturating_mul(4));
-    common.quarantine.map_or(ttl, |longest| ttl.min(longest))
+    common.quarantine.map_or(ttl, |max_ttl| ttl.min(max_ttl))
 }
 
 /// Returns the response timeout for Redis and PostgreSQL nodes.
@@ -157,11 +157,11 @@ pub(crate) fn connect_timeout(timeout: Duration) -> Duration {
     timeout.max(MIN_CONNECT_TIMEOUT)
 }
 
-/// Waits for nodes that are slower than the majority, but no longer than [`TIME_FOR_SLOW_NODES`].
+/// Waits for nodes that are slower than the majority, but no longer than [`SLOW_NODE_TIMEOUT`].
 pub(crate) async fn wait_for_slow_nodes(redlock: &Redlock) {
     // The result is already known, so an unresponsive node must not delay it. Any keys left on that
     // node will expire.
-    redlock.flush(TIME_FOR_SLOW_NODES).await;
+    redlock.flush(SLOW_NODE_TIMEOUT).await;
 }
 
 /// Returns the URLs from `--node`, or from `REDLOCK_NODES` if the option is missing.
@@ -261,4 +261,4 @@ const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long to wait for slow nodes before exiting. This is long enough to connect to a server on
 /// the same continent.
-pub(crate) const TIME_FOR_SLOW_NODES: Duration = Duration::from_millis(200);
+pub(crate) const SLOW_NODE_TIMEOUT: Duration = Duration::from_millis(200);

@@ -22,7 +22,7 @@ pub(crate) enum Format {
 pub(crate) struct ExitCode(pub(crate) u8);
 
 impl ExitCode {
-    pub(crate) const DONE: Self = Self(0);
+    pub(crate) const SUCCESS: Self = Self(0);
     pub(crate) const NOT_HELD: Self = Self(1);
     pub(crate) const USAGE: Self = Self(2);
     pub(crate) const NO_QUORUM: Self = Self(3);
@@ -30,7 +30,7 @@ impl ExitCode {
     pub(crate) const FAILED: Self = Self(70);
 
     /// The exit code for termination by a signal: 128 plus its number, as in a shell.
-    pub(crate) fn by_signal(signal: i32) -> Self {
+    pub(crate) fn from_signal(signal: i32) -> Self {
         Self(u8::try_from(signal).map_or(u8::MAX, |signal| signal.saturating_add(128)))
     }
 }
@@ -66,7 +66,7 @@ impl Outcome {
     }
 
     pub(crate) fn interrupted(signal: i32) -> Self {
-        Self::new(ExitCode::by_signal(signal), "interrupted")
+        Self::new(ExitCode::from_signal(signal), "interrupted")
             .message(format!("interrupted by signal {signal}"))
             .detail("signal", signal)
     }
@@ -99,7 +99,7 @@ impl Outcome {
     /// Terminates this process with SIGINT if the command was interrupted by Ctrl-C. After a normal
     /// exit, the calling shell would carry on with its script or loop.
     #[cfg(unix)]
-    pub(crate) fn end_by_interrupt(&self) {
+    pub(crate) fn reraise_interrupt(&self) {
         use std::{os::unix::process::CommandExt, process::Command};
 
         use rustix::process::Signal;
@@ -186,7 +186,7 @@ impl From<Error> for Outcome {
 /// Converts each node's response to JSON.
 pub(crate) fn responses_to_json(report: &Report) -> Value {
     let nodes = report.nodes().iter().map(|node| {
-        let answer = match node.response() {
+        let response = match node.response() {
             Ok(NodeResponse::Vote(Vote::Granted { .. })) => "granted",
             Ok(NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { .. }))) => {
                 "held_by_another"
@@ -197,14 +197,14 @@ pub(crate) fn responses_to_json(report: &Report) -> Value {
             Ok(NodeResponse::NotAsked) => "not_asked",
         };
         let error = node.error().map(ToString::to_string);
-        json!({"node": node.label(), "answer": answer, "error": error})
+        json!({"node": node.label(), "response": response, "error": error})
     });
     nodes.collect()
 }
 
 /// Prints a message on standard error. Errors are ignored, because there is nowhere to report them.
 pub(crate) fn print_message(message: impl std::fmt::Display) {
-    let message = single_line(&message.to_string(), MAX_MESSAGE);
+    let message = single_line(&message.to_string(), MAX_MESSAGE_LEN);
     // Use a single write, so that a child's output cannot be interleaved with the line.
     let _ = anstream::stderr().write_all(format!("redlock: {message}\n").as_bytes());
 }
@@ -227,10 +227,10 @@ pub(crate) fn single_line(text: &str, max_chars: usize) -> String {
 }
 
 /// The maximum length of a message, which may include errors from many nodes.
-pub(crate) const MAX_MESSAGE: usize = 2000;
+pub(crate) const MAX_MESSAGE_LEN: usize = 2000;
 
 /// The maximum length of a finding about one node.
-pub(crate) const MAX_FINDING: usize = 500;
+pub(crate) const MAX_FINDING_LEN: usize = 500;
 
 #[cfg(test)]
 mod tests {
@@ -250,8 +250,8 @@ mod tests {
     }
 
     #[test]
-    fn the_exit_code_of_a_signal_is_that_of_a_shell() {
-        assert_eq!(ExitCode::by_signal(15), ExitCode(143));
+    fn signal_exit_code_follows_shell_convention() {
+        assert_eq!(ExitCode::from_signal(15), ExitCode(143));
     }
 
     #[test]
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn long_text_is_cut_off() {
+    fn long_text_is_truncated() {
         assert_eq!(single_line("abc", 3), "abc");
         assert_eq!(single_line("äbcd", 3), "äbc…");
     }

@@ -63,11 +63,11 @@ struct HolderKeys {
 
 /// Controls which keys are listed.
 #[derive(Clone, Copy)]
-pub(crate) struct Selection {
+pub(crate) struct ListOptions {
     /// Include keys stored on only a minority of the nodes.
-    pub(crate) minorities: bool,
+    pub(crate) minority_keys: bool,
     /// List a recipe's keys individually instead of grouping them.
-    pub(crate) parts: bool,
+    pub(crate) internal: bool,
 }
 
 impl StoredKeys {
@@ -107,8 +107,8 @@ impl StoredKeys {
     }
 
     /// Returns the rows, sorted by name.
-    pub(crate) fn rows(&self, quorum: Quorum, selection: Selection) -> Vec<LockSummary> {
-        let needed = if selection.minorities {
+    pub(crate) fn rows(&self, quorum: Quorum, options: ListOptions) -> Vec<LockSummary> {
+        let needed = if options.minority_keys {
             1
         } else {
             quorum.majority()
@@ -117,29 +117,29 @@ impl StoredKeys {
         // The nodes are read at slightly different times, so a contended lock may show a different
         // holder on each.
         for (resource, nodes) in self.0.iter().filter(|(_, nodes)| nodes.len() >= needed) {
-            let mut holds = holds(nodes, quorum);
-            let is_old = |hold: &HolderKeys| hold.holder.held_for() > Some(LONGEST_HAND_OVER);
+            let mut holds = group_by_holder(nodes, quorum);
+            let is_old = |hold: &HolderKeys| hold.holder.held_for() > Some(MAX_HANDOFF_DURATION);
             let is_split = holds
                 .iter()
                 .all(|hold| hold.nodes.len() < quorum.majority());
             let has_old_key = holds.iter().any(is_old);
             holds.retain(|hold| hold.nodes.len() >= needed);
             let waiting = nodes.values().map(|key| key.waiting).max().unwrap_or(0);
-            let (name, kind, purpose) = if selection.parts {
-                (resource.clone(), LockKind::Lock, KeyPurpose::Held)
+            let (name, kind, role) = if options.internal {
+                (resource.clone(), LockKind::Lock, KeyRole::Held)
             } else {
-                purpose_of(resource)
+                classify_key(resource)
             };
             let row = rows.entry((name.clone(), kind));
             let row = row.or_insert_with(|| LockSummary::new(name, kind));
-            match purpose {
-                KeyPurpose::Held => {
+            match role {
+                KeyRole::Held => {
                     row.is_stuck = is_split && (waiting == 0 || has_old_key);
                     row.add_holds(holds, waiting);
                 }
                 // Whoever holds the gate is still waiting for a permit.
-                KeyPurpose::Gate => row.waiting = waiting + holds.len(),
-                KeyPurpose::Mark => row.add_run(holds),
+                KeyRole::Gate => row.waiting = waiting + holds.len(),
+                KeyRole::Mark => row.add_run(holds),
             }
         }
         rows.into_values().collect()
@@ -147,29 +147,29 @@ impl StoredKeys {
 }
 
 /// The role that a key plays in its row.
-enum KeyPurpose {
+enum KeyRole {
     Held,
     Gate,
     /// Records a completed run of a scheduled job.
     Mark,
 }
 
-fn purpose_of(resource: &Resource) -> (Resource, LockKind, KeyPurpose) {
-    let job = resource.as_str().split_once(DONE);
+fn classify_key(resource: &Resource) -> (Resource, LockKind, KeyRole) {
+    let job = resource.as_str().split_once(MARK_SEPARATOR);
     let job = job.and_then(|(job, _)| Resource::new(job).ok());
     match (resource.as_part(), job) {
-        (Some((name, Part::Permit(_))), _) => (name, LockKind::Semaphore, KeyPurpose::Held),
-        (Some((name, Part::Gate)), _) => (name, LockKind::Semaphore, KeyPurpose::Gate),
-        (Some((name, Part::Reader(_))), _) => (name, LockKind::RwLock, KeyPurpose::Held),
-        (Some((name, Part::RwGate)), _) => (name, LockKind::RwLock, KeyPurpose::Gate),
-        (Some((name, Part::Compute)), _) => (name, LockKind::Computation, KeyPurpose::Held),
-        (_, Some(job)) => (job, LockKind::Lock, KeyPurpose::Mark),
-        _ => (resource.clone(), LockKind::Lock, KeyPurpose::Held),
+        (Some((name, Part::Permit(_))), _) => (name, LockKind::Semaphore, KeyRole::Held),
+        (Some((name, Part::Gate)), _) => (name, LockKind::Semaphore, KeyRole::Gate),
+        (Some((name, Part::Reader(_))), _) => (name, LockKind::RwLock, KeyRole::Held),
+        (Some((name, Part::RwGate)), _) => (name, LockKind::RwLock, KeyRole::Gate),
+        (Some((name, Part::Compute)), _) => (name, LockKind::Computation, KeyRole::Held),
+        (_, Some(job)) => (job, LockKind::Lock, KeyRole::Mark),
+        _ => (resource.clone(), LockKind::Lock, KeyRole::Held),
     }
 }
 
 /// Groups the keys of one resource by their holders.
-fn holds(nodes: &BTreeMap<String, NodeKey>, quorum: Quorum) -> Vec<HolderKeys> {
+fn group_by_holder(nodes: &BTreeMap<String, NodeKey>, quorum: Quorum) -> Vec<HolderKeys> {
     let mut by_holder = BTreeMap::<_, Vec<_>>::new();
     for (node, key) in nodes {
         if let Some(holder) = &key.holder {
@@ -196,7 +196,7 @@ fn holds(nodes: &BTreeMap<String, NodeKey>, quorum: Quorum) -> Vec<HolderKeys> {
 }
 
 impl LockSummary {
-    pub(crate) const HEADINGS: [&str; 6] =
+    pub(crate) const HEADERS: [&str; 6] =
         ["NAME", "HOLDER", "HELD FOR", "EXPIRES IN", "NODES", "STATE"];
 
     const fn new(name: Resource, kind: LockKind) -> Self {
@@ -240,18 +240,19 @@ impl LockSummary {
         !self.holds.is_empty()
     }
 
-    /// Returns the cells for [`HEADINGS`](Self::HEADINGS), describing the oldest holder.
+    /// Returns the cells for [`HEADERS`](Self::HEADERS), describing the oldest holder.
     pub(crate) fn cells(&self, quorum: Quorum) -> [String; 6] {
         let oldest = self.holds.first();
-        let time = |time: Option<Duration>| time.map(|time| Rounded(time).to_string());
+        let rounded =
+            |duration: Option<Duration>| duration.map(|duration| Rounded(duration).to_string());
         [
             // A name may contain line breaks and escape sequences.
             Some(self.name.as_str().escape_debug().to_string()),
             oldest
                 .and_then(|hold| hold.holder.name())
                 .map(str::to_owned),
-            time(oldest.and_then(|hold| hold.holder.held_for())),
-            time(oldest.and_then(|hold| hold.remaining)),
+            rounded(oldest.and_then(|hold| hold.holder.held_for())),
+            rounded(oldest.and_then(|hold| hold.remaining)),
             oldest.map(|hold| format!("{}/{}", hold.nodes.len(), quorum.nodes())),
             Some(self.state()),
         ]
@@ -275,10 +276,10 @@ impl LockSummary {
         let held = match self.kind {
             LockKind::Semaphore => Some(format!(
                 "{} held",
-                counted(self.holds.len(), "permit", "permits")
+                pluralize(self.holds.len(), "permit", "permits")
             )),
             LockKind::RwLock if self.has_writer => Some("1 writer".to_owned()),
-            LockKind::RwLock => Some(counted(self.holds.len(), "reader", "readers")),
+            LockKind::RwLock => Some(pluralize(self.holds.len(), "reader", "readers")),
             LockKind::Lock | LockKind::Computation if self.is_stuck => {
                 Some("no majority".to_owned())
             }
@@ -287,8 +288,12 @@ impl LockSummary {
             LockKind::Computation if self.is_held() => Some("being computed".to_owned()),
             LockKind::Lock | LockKind::Computation => Some("changing hands".to_owned()),
         };
-        let waiting = (self.waiting > 0)
-            .then(|| format!("{} waiting", counted(self.waiting, "process", "processes")));
+        let waiting = (self.waiting > 0).then(|| {
+            format!(
+                "{} waiting",
+                pluralize(self.waiting, "process", "processes")
+            )
+        });
         let parts: Vec<_> = [held, waiting, self.last_run()]
             .into_iter()
             .flatten()
@@ -299,8 +304,10 @@ impl LockSummary {
     /// Describes the last successful run, if this is a scheduled job with a recorded run.
     pub(crate) fn last_run(&self) -> Option<String> {
         let run = self.last_run.as_ref()?;
-        let ago = run.held_for().map(|time| format!(" {} ago", Rounded(time)));
-        let host = host_of(run).map(|host| format!(" on {host}"));
+        let ago = run
+            .held_for()
+            .map(|elapsed| format!(" {} ago", Rounded(elapsed)));
+        let host = mark_host(run).map(|host| format!(" on {host}"));
         Some(format!(
             "last run succeeded{}{}",
             ago.unwrap_or_default(),
@@ -332,7 +339,7 @@ impl LockSummary {
 
     pub(crate) fn last_run_to_json(&self) -> Value {
         let run = self.last_run.as_ref();
-        run.map(|run| json!({"host": host_of(run), "time_ms": since_ms(run)}))
+        run.map(|run| json!({"host": mark_host(run), "ran_at_ms": acquired_at_ms(run)}))
             .into()
     }
 }
@@ -357,13 +364,13 @@ pub(crate) fn has_foreign_key(status: &Status) -> bool {
 pub(crate) fn holder_to_json(holder: &Holder) -> Value {
     json!({
         "name": holder.name(),
-        "since_ms": since_ms(holder),
+        "acquired_at_ms": acquired_at_ms(holder),
         "held_for_ms": holder.held_for().map(as_millis),
     })
 }
 
 /// Unix time in milliseconds.
-fn since_ms(holder: &Holder) -> Option<u64> {
+fn acquired_at_ms(holder: &Holder) -> Option<u64> {
     holder
         .since()?
         .duration_since(UNIX_EPOCH)
@@ -372,7 +379,7 @@ fn since_ms(holder: &Holder) -> Option<u64> {
 }
 
 /// Returns the host that set a mark, without the start time that `--once-per` prepends.
-fn host_of(mark: &Holder) -> Option<&str> {
+fn mark_host(mark: &Holder) -> Option<&str> {
     let name = mark.name()?;
     Some(split_mark_label(name).map_or(name, |(_, host)| host))
 }
@@ -383,11 +390,11 @@ pub(crate) fn split_mark_label(label: &str) -> Option<(u128, &str)> {
     Some((started.parse().ok()?, host))
 }
 
-fn counted(count: usize, one: &str, several: &str) -> String {
-    format!("{count} {}", if count == 1 { one } else { several })
+fn pluralize(count: usize, singular: &str, plural: &str) -> String {
+    format!("{count} {}", if count == 1 { singular } else { plural })
 }
 
-const LONGEST_HAND_OVER: Duration = Duration::from_secs(2);
+const MAX_HANDOFF_DURATION: Duration = Duration::from_secs(2);
 
 /// Separates the name of a scheduled job from the run that a mark belongs to.
-pub(crate) const DONE: &str = Part::MARK_SEPARATOR;
+pub(crate) const MARK_SEPARATOR: &str = Part::MARK_SEPARATOR;

@@ -9,17 +9,17 @@ use redlocks::{
 use serde_json::{Value, json};
 
 use crate::{
-    admin::{inspect_parts, redlock, rejects_only_the_name},
+    admin::{inspect_parts, is_name_rejected, redlock},
     args::{Common, Reset},
-    outcome::{ExitCode, MAX_MESSAGE, Outcome, single_line},
-    overview::{DONE, has_foreign_key},
+    outcome::{ExitCode, MAX_MESSAGE_LEN, Outcome, single_line},
+    overview::{MARK_SEPARATOR, has_foreign_key},
 };
 
 pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outcome> {
     let redlock = redlock(common)?;
     let name = Resource::new(&*args.name).map_err(Outcome::usage)?;
     let (Ok(outcome) | Err(outcome)) = if args.last_run {
-        forget_last_run(&redlock, &name).await
+        clear_last_run(&redlock, &name).await
     } else {
         reset_name(&redlock, &name, args).await
     };
@@ -30,17 +30,17 @@ pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outc
 /// computation.
 async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<Outcome, Outcome> {
     let status = redlock.inspect(name).await?;
-    let is_left_out = has_foreign_key(&status) && !args.foreign;
-    if !is_left_out && keys(&status).next().is_some() {
+    let is_ignored = has_foreign_key(&status) && !args.foreign;
+    if !is_ignored && keys(&status).next().is_some() {
         let reset = redlock.reset(name).await?;
-        return Ok(outcome_of(redlock, &reset.to_string(), &[reset]));
+        return Ok(summarize(redlock, &reset.to_string(), &[reset]));
     }
-    if !rejects_only_the_name(redlock, &status).await? {
-        check_answered(&status)?;
+    if !is_name_rejected(redlock, &status).await? {
+        ensure_quorum(&status)?;
     }
 
     let mut permits = inspect_parts(redlock, name).await?;
-    permits.iter().try_for_each(check_answered)?;
+    permits.iter().try_for_each(ensure_quorum)?;
     // Leave gates alone. A gate belongs to a waiter, and expires within seconds if the waiter dies.
     permits.retain(|part| {
         matches!(
@@ -48,13 +48,13 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
             Some((_, Part::Permit(_) | Part::Reader(_) | Part::Compute))
         ) && keys(part).next().is_some()
     });
-    if permits.is_empty() && is_left_out {
+    if permits.is_empty() && is_ignored {
         return Err(Outcome::new(ExitCode::NOT_HELD, "foreign").message(format!(
             "{name:?} may not belong to redlocks: use --foreign to delete it anyway"
         )));
     }
     if permits.is_empty() {
-        check_answered(&status)?;
+        ensure_quorum(&status)?;
         return Err(not_held(format!(
             "{name:?} is not held: to rerun a scheduled job, use `redlock run` without --once-per"
         )));
@@ -75,15 +75,15 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
     if !holders.is_empty() {
         text += &format!(" ({})", holders.join(", "));
     }
-    Ok(outcome_of(redlock, &text, &resets))
+    Ok(summarize(redlock, &text, &resets))
 }
 
 /// Removes a job's most recent mark. Every node must respond, because a mark left on even one node
 /// would still cause the job to be skipped.
-async fn forget_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, Outcome> {
+async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, Outcome> {
     let failed = |error| no_quorum(format!("all nodes must respond to clear a run: {error}"));
     let age = |mark: &ListedLock| (mark.holder().and_then(Holder::since), mark.remaining());
-    let mut marks = redlock.list(format!("{name}{DONE}"))?;
+    let mut marks = redlock.list(format!("{name}{MARK_SEPARATOR}"))?;
     let mut newest = None;
     while let Some(mark) = marks.try_next().await.map_err(failed)? {
         newest = newest.into_iter().chain([mark]).max_by_key(age);
@@ -94,23 +94,23 @@ async fn forget_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, 
         return Err(failed(error.clone()));
     }
     let run = match mark.holder().and_then(Holder::held_for) {
-        Some(time) => format!("the run that completed {} ago", Rounded(time)),
+        Some(elapsed) => format!("the run that completed {} ago", Rounded(elapsed)),
         None => "the last run".to_owned(),
     };
     let text = format!("reset {name:?}: cleared {run}, so the job can run again");
-    Ok(outcome_of(redlock, &text, &[reset]))
+    Ok(summarize(redlock, &text, &[reset]))
 }
 
 /// Returns the key's state on each node that stores it.
 fn keys(status: &Status) -> impl Iterator<Item = &KeyState> {
-    let answers = status
+    let responses = status
         .nodes()
         .iter()
         .filter_map(|node| node.response().ok());
-    answers.filter(|key| **key != KeyState::Free)
+    responses.filter(|key| **key != KeyState::Free)
 }
 
-fn check_answered(status: &Status) -> Result<(), Outcome> {
+fn ensure_quorum(status: &Status) -> Result<(), Outcome> {
     match status.state() {
         LockState::Unknown => Err(no_quorum(status)),
         _ => Ok(()),
@@ -119,17 +119,17 @@ fn check_answered(status: &Status) -> Result<(), Outcome> {
 
 /// Combines the resets into one outcome, which prints `success` if at least one key was removed and
 /// every reset reached a quorum.
-fn outcome_of(redlock: &Redlock, success: &str, resets: &[admin::Reset]) -> Outcome {
+fn summarize(redlock: &Redlock, success: &str, resets: &[admin::Reset]) -> Outcome {
     let has_failed = |reset: &&admin::Reset| {
-        let answered = reset.nodes().iter().filter(|node| node.response().is_ok());
-        answered.count() < redlock.quorum().majority()
+        let responded = reset.nodes().iter().filter(|node| node.response().is_ok());
+        responded.count() < redlock.quorum().majority()
     };
     let outcome = if let Some(failed) = resets.iter().find(has_failed) {
         no_quorum(failed)
     } else if resets.iter().all(|reset| reset.removed() == 0) {
         not_held("the lock was no longer held")
     } else {
-        Outcome::new(ExitCode::DONE, "reset").output(single_line(success, MAX_MESSAGE))
+        Outcome::new(ExitCode::SUCCESS, "reset").output(single_line(success, MAX_MESSAGE_LEN))
     };
     let nodes = resets
         .iter()

@@ -21,14 +21,14 @@ proptest! {
         start in moments(),
         events in vec((events(), 0_u64..2_000_000_000), 0..60),
     ) {
-        let quorum = Quorum::of(nodes).expect("at least one node");
+        let quorum = Quorum::new(nodes).expect("at least one node");
         let timing = Timing::new(Drift::default()).grace(grace).max_hold(max_hold);
         let attempt = Attempt::start(quorum, ttl, timing, start);
         let mut client = Client {
             now: start,
             quorum,
             timing,
-            max_hold_end: start.after(max_hold),
+            max_hold_deadline: start.after(max_hold),
             attempt: if fenced { attempt.fenced() } else { attempt },
             fenced,
             failure: None,
@@ -79,10 +79,10 @@ proptest! {
     fn the_retries_of_a_release_end(responses in vec(responses(), 200), deadline in any::<u64>()) {
         let deadline = Moment::at(Duration::from_nanos(deadline));
         let mut now = deadline.before(Duration::from_secs(30));
-        let mut retry = ReleaseRetry::between(now, deadline);
+        let mut retry = ReleaseRetry::new(now, deadline);
         let mut repeated = 0;
         for response in responses {
-            let Some(next) = retry.answered(response, now) else { break };
+            let Some(next) = retry.on_response(response, now) else { break };
             prop_assert!(next > now && next < deadline);
             now = next;
             repeated += 1;
@@ -112,7 +112,7 @@ struct Client {
     now: Moment,
     quorum: Quorum,
     timing: Timing,
-    max_hold_end: Moment,
+    max_hold_deadline: Moment,
     attempt: Attempt,
     fenced: bool,
     /// The first failure of the attempt. It must never change.
@@ -132,7 +132,7 @@ impl Client {
             Some(lock) => {
                 lock.handle(event, self.timing, self.now)?;
                 prop_assert!(
-                    lock.held.valid_until() <= self.max_hold_end,
+                    lock.held.valid_until() <= self.max_hold_deadline,
                     "held for too long"
                 );
                 Ok(())
@@ -143,12 +143,12 @@ impl Client {
 
     fn handle_before_grant(&mut self, event: Event) -> TestCaseResult {
         let progress = match event {
-            Event::Answered(node, response) => self.attempt.answered(node, response, self.now),
+            Event::Answered(node, response) => self.attempt.on_response(node, response, self.now),
             Event::FenceRaised(node, response) => {
-                self.attempt.fence_raised(node, response, self.now)
+                self.attempt.on_raise_response(node, response, self.now)
             }
             Event::TimedOut => {
-                let progress = self.attempt.timed_out(self.now);
+                let progress = self.attempt.on_timeout(self.now);
                 prop_assert!(
                     matches!(
                         progress,
@@ -162,7 +162,7 @@ impl Client {
                 let clean_up = self.attempt.abort();
                 let both = clean_up
                     .release_now
-                    .intersection(clean_up.release_when_answered);
+                    .intersection(clean_up.release_after_response);
                 prop_assert!(both.is_empty(), "released twice: {clean_up:?}");
                 return Ok(());
             }
@@ -179,7 +179,7 @@ impl Client {
             AttemptProgress::Granted(held) => {
                 // Unlike the builder, this test allows a maximum hold time below the TTL, so that
                 // time may already have passed.
-                let is_at_max_hold = held.valid_until() >= self.max_hold_end;
+                let is_at_max_hold = held.valid_until() >= self.max_hold_deadline;
                 prop_assert!(
                     held.is_valid(self.now) || is_at_max_hold,
                     "granted too late"
@@ -208,7 +208,7 @@ impl Lock {
         let valid_until = held.valid_until();
         match event {
             Event::Answered(node, response) => {
-                held.late_response(node, response);
+                held.on_late_response(node, response);
                 prop_assert_eq!(held.valid_until(), valid_until);
             }
             Event::Extend(ttl) => match held.extend(ttl, now) {
@@ -218,7 +218,7 @@ impl Lock {
             Event::ExtensionAnswered(node, response) => {
                 let was_valid = held.is_valid(now);
                 if let Some((extension, _)) = extension {
-                    match held.extension_answered(extension, node, response, now) {
+                    match held.on_extension_response(extension, node, response, now) {
                         ExtensionStep::Extended(until) => {
                             prop_assert!(until >= valid_until && (was_valid || now >= valid_until));
                         }
@@ -229,14 +229,16 @@ impl Lock {
             }
             Event::ExtensionTimedOut => {
                 if let Some((extension, _)) = extension
-                    && let ExtensionStep::Lost(_) = held.extension_timed_out(extension, now)
+                    && let ExtensionStep::Lost(_) = held.on_extension_timeout(extension, now)
                 {
                     *has_ended = true;
                 }
             }
             Event::ExtensionLate(node, response) => {
                 if let Some((extension, _)) = extension
-                    && held.extension_returned(extension, node, response).is_some()
+                    && held
+                        .on_late_extension_response(extension, node, response)
+                        .is_some()
                 {
                     *has_ended = true;
                 }

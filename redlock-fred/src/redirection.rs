@@ -47,32 +47,32 @@ impl DirectConnections {
         let owner = cluster
             .cached_cluster_state()
             .and_then(|state| state.get_server(slot).cloned());
-        let mut server = owner.ok_or_else(still_moving)?;
+        let mut server = owner.ok_or_else(resharding_error)?;
         let mut is_asking = false;
-        for _ in 0..MOST_STEPS {
-            let connection = self.take(&server, cluster.client_config()).await?;
+        for _ in 0..MAX_HOPS {
+            let connection = self.check_out(&server, cluster.client_config()).await?;
             if is_asking {
                 connection.send(&Command::new("ASKING")).await?;
             }
             let reply = connection.while_open(connection.send_custom(command)).await;
             let Err(ClientError::Server(error)) = &reply else {
-                self.put(server, connection);
+                self.check_in(server, connection);
                 return reply;
             };
             let Some(target) = error.redirection() else {
                 return reply;
             };
-            self.put(server.clone(), connection);
+            self.check_in(server.clone(), connection);
             is_asking = error.code() == "ASK";
             server.port = target.port;
             if !target.host.is_empty() {
                 server.host = target.host.into();
             }
         }
-        Err(still_moving())
+        Err(resharding_error())
     }
 
-    async fn take(&self, server: &Server, cluster: Config) -> Result<Link, ClientError> {
+    async fn check_out(&self, server: &Server, cluster: Config) -> Result<Link, ClientError> {
         let idle = locked(&self.0).remove(server);
         if let Some(connection) = idle.filter(|connection| !connection.is_closed()) {
             return Ok(connection);
@@ -92,7 +92,7 @@ impl DirectConnections {
             let result = Link::open(config, Traffic::Commands, CONNECT_TIMEOUT).await;
             let unclaimed = caller.send(result).err();
             if let Some(Ok(connection)) = unclaimed {
-                connections.put(server, connection);
+                connections.check_in(server, connection);
             }
         });
         opened
@@ -100,12 +100,12 @@ impl DirectConnections {
             .unwrap_or_else(|_| Err(ClientError::closed("the runtime shut down")))
     }
 
-    fn put(&self, server: Server, connection: Link) {
+    fn check_in(&self, server: Server, connection: Link) {
         locked(&self.0).insert(server, connection);
     }
 }
 
-fn still_moving() -> ClientError {
+fn resharding_error() -> ClientError {
     ClientError::not_sent(
         FailureKind::Resharding,
         "the servers disagree about which one owns the hash slot",
@@ -113,6 +113,6 @@ fn still_moving() -> ClientError {
 }
 
 /// Enough hops to visit the slot's previous owner, its current owner and the migration target.
-const MOST_STEPS: usize = 3;
+const MAX_HOPS: usize = 3;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -8,7 +8,7 @@ use redlock_core::FailureKind;
 use redlock_redis::{ClientError, ServerError, Value};
 
 /// Converts a reply from the server into a value or an error.
-pub(crate) fn value(frame: Resp3Frame) -> Result<Value, ClientError> {
+pub(crate) fn to_value(frame: Resp3Frame) -> Result<Value, ClientError> {
     let rejected = |text: &str| Err(ClientError::Server(ServerError::new(text)));
     match frame {
         Resp3Frame::SimpleError { data, .. } => rejected(&data),
@@ -18,10 +18,10 @@ pub(crate) fn value(frame: Resp3Frame) -> Result<Value, ClientError> {
         Resp3Frame::SimpleString { data, .. }
         | Resp3Frame::BlobString { data, .. }
         | Resp3Frame::VerbatimString { data, .. } => Ok(Value::Bytes(data.to_vec())),
-        Resp3Frame::Array { data, .. } => Ok(array(data)),
-        Resp3Frame::Map { data, .. } => {
-            Ok(array(data.into_iter().flat_map(|(key, item)| [key, item])))
-        }
+        Resp3Frame::Array { data, .. } => Ok(to_array(data)),
+        Resp3Frame::Map { data, .. } => Ok(to_array(
+            data.into_iter().flat_map(|(key, item)| [key, item]),
+        )),
         _ => Ok(Value::Other),
     }
 }
@@ -54,17 +54,17 @@ pub(crate) fn server_error(error: &Error) -> Option<ClientError> {
 
 /// Converts the error that `fred` returns instead of following a redirection. The error doesn't
 /// include the target server.
-pub(crate) fn redirected(error: &Error) -> Option<ClientError> {
+pub(crate) fn redirection_error(error: &Error) -> Option<ClientError> {
     let is_redirected =
         *error.kind() == ErrorKind::Routing && error.details() == "Too many redirections.";
     is_redirected.then(|| ClientError::Server(ServerError::new("MOVED to another server")))
 }
 
 /// Converts the items of an array. An error among them becomes [`Value::Other`].
-fn array(frames: impl IntoIterator<Item = Resp3Frame>) -> Value {
+fn to_array(frames: impl IntoIterator<Item = Resp3Frame>) -> Value {
     let items = frames
         .into_iter()
-        .map(|frame| value(frame).unwrap_or(Value::Other));
+        .map(|frame| to_value(frame).unwrap_or(Value::Other));
     Value::Array(items.collect())
 }
 

@@ -29,13 +29,13 @@ pub(crate) struct FredSubscriber {
     connection: FredConnection,
     messages: Receiver<Message>,
     /// The pending command. `None` before the first subscription and after an error.
-    unanswered: Option<Answer>,
+    pending: Option<ReplyFuture>,
     /// Set once replies can no longer be matched to commands. The connection is then treated as
     /// closed.
-    is_out_of_step: bool,
+    is_out_of_sync: bool,
 }
 
-type Answer = BoxFuture<'static, Result<Value, ClientError>>;
+type ReplyFuture = BoxFuture<'static, Result<Value, ClientError>>;
 
 /// A change to the subscriptions of a connection.
 #[derive(Clone, Copy)]
@@ -57,8 +57,8 @@ impl FredSubscriber {
         let subscriber = Self {
             connection,
             messages,
-            unanswered: None,
-            is_out_of_step: false,
+            pending: None,
+            is_out_of_sync: false,
         };
         Ok(Opened::new(Box::new(subscriber)))
     }
@@ -69,12 +69,12 @@ impl FredSubscriber {
         change: Change,
         channels: &[String],
     ) -> Result<Result<(), ServerError>, ClientError> {
-        if self.is_out_of_step {
+        if self.is_out_of_sync {
             return Err(ClientError::closed(
                 "replies can no longer be matched to commands",
             ));
         }
-        if self.unanswered.is_some() {
+        if self.pending.is_some() {
             let link = &self.connection.link;
             let sent = match change {
                 Change::Subscribe => link.client().subscribe(channels.to_vec()).boxed(),
@@ -87,56 +87,56 @@ impl FredSubscriber {
                 Change::Subscribe => "SUBSCRIBE",
                 Change::Unsubscribe => "UNSUBSCRIBE",
             };
-            self.unanswered = Some(self.send(name, channels.to_vec()));
+            self.pending = Some(self.send(name, channels.to_vec()));
         }
-        let Err(refusal) = self.next_answer().await? else {
+        let Err(rejection) = self.next_reply().await? else {
             return Ok(Ok(()));
         };
-        if refusal.code() != "NOPERM" {
+        if rejection.code() != "NOPERM" {
             // A server that is loading its dataset accepts subscriptions but rejects `PING`, so we
             // can't tell which command failed.
-            self.is_out_of_step = true;
-            return Ok(Err(refusal));
+            self.is_out_of_sync = true;
+            return Ok(Err(rejection));
         }
         // The error may belong to the subscription or to the `PING` after it. Another `PING` shows
         // which.
-        match self.next_answer().await? {
+        match self.next_reply().await? {
             Ok(_) => {
-                if let Some(last) = self.unanswered.take() {
+                if let Some(last) = self.pending.take() {
                     last.await?;
                 }
             }
             // The ACL denies `PING`, so we can't tell how many replies will follow.
-            Err(_) => self.is_out_of_step = true,
+            Err(_) => self.is_out_of_sync = true,
         }
-        Ok(Err(refusal))
+        Ok(Err(rejection))
     }
 
     /// Sends a `PING` and returns the server's next reply, which may be an error.
-    async fn next_answer(&mut self) -> Result<Result<Value, ServerError>, ClientError> {
+    async fn next_reply(&mut self) -> Result<Result<Value, ServerError>, ClientError> {
         let mut ping = self.send("PING", Vec::new());
-        let answer = match self.unanswered.take() {
+        let result = match self.pending.take() {
             None => ping.await,
             Some(earlier) => tokio::select! {
                 biased;
-                answer = earlier => {
-                    self.unanswered = Some(ping);
-                    answer
+                result = earlier => {
+                    self.pending = Some(ping);
+                    result
                 }
                 // Replies arrive in order, so the `PING` only finishes first if the connection
                 // closed.
-                answer = &mut ping => answer,
+                result = &mut ping => result,
             },
         };
-        match answer {
+        match result {
             Err(ClientError::Server(error)) => Ok(Err(error)),
-            answer => answer.map(Ok),
+            result => result.map(Ok),
         }
     }
 
     /// Sends a command to the server that holds the subscriptions. In a cluster, `fred` chooses
     /// that server by hashing the client's ID.
-    fn send(&self, name: &'static str, arguments: Vec<String>) -> Answer {
+    fn send(&self, name: &'static str, arguments: Vec<String>) -> ReplyFuture {
         let connection = self.connection.clone();
         Box::pin(async move {
             let mut command = Command::new(name).route_by_key(connection.link.client().id());
@@ -154,20 +154,20 @@ impl Subscriber for FredSubscriber {
         &mut self,
         channels: &[String],
     ) -> Result<Vec<Result<(), ClientError>>, ClientError> {
-        let answer = self.change(Change::Subscribe, channels).await?;
-        if answer.is_ok() || channels.len() == 1 || self.is_out_of_step {
+        let result = self.change(Change::Subscribe, channels).await?;
+        if result.is_ok() || channels.len() == 1 || self.is_out_of_sync {
             return Ok(channels
                 .iter()
-                .map(|_| answer.clone().map_err(ClientError::Server))
+                .map(|_| result.clone().map_err(ClientError::Server))
                 .collect());
         }
         // One forbidden channel makes the whole command fail, so retry each channel separately.
-        let mut answers = Vec::with_capacity(channels.len());
+        let mut results = Vec::with_capacity(channels.len());
         for channel in channels.chunks(1) {
-            let answer = self.change(Change::Subscribe, channel).await?;
-            answers.push(answer.map_err(ClientError::Server));
+            let result = self.change(Change::Subscribe, channel).await?;
+            results.push(result.map_err(ClientError::Server));
         }
-        Ok(answers)
+        Ok(results)
     }
 
     async fn unsubscribe(&mut self, channels: &[String]) -> Result<(), ClientError> {
@@ -176,17 +176,17 @@ impl Subscriber for FredSubscriber {
     }
 
     async fn ping(&mut self) -> Result<(), ClientError> {
-        self.next_answer().await.map(drop)
+        self.next_reply().await.map(drop)
     }
 
     async fn next(&mut self) -> SubscriberEvent {
-        if self.is_out_of_step {
+        if self.is_out_of_sync {
             return SubscriberEvent::Closed;
         }
         let message = tokio::select! {
             biased;
             message = self.messages.recv() => message,
-            () = self.connection.link.ended() => Err(RecvError::Closed),
+            () = self.connection.link.closed() => Err(RecvError::Closed),
         };
         match message {
             Ok(message) => SubscriberEvent::Message {

@@ -14,9 +14,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// The label that holds the Lease's own name.
-pub(crate) const KEY: &str = "redlocks/key";
-const DATA: &str = "redlocks/record";
-const KEEP_UNTIL: &str = "redlocks/keep-until";
+pub(crate) const KEY_LABEL: &str = "redlocks/key";
+const DATA_ANNOTATION: &str = "redlocks/record";
+const KEEP_UNTIL_ANNOTATION: &str = "redlocks/keep-until";
 
 /// The parts of a Lease that we read.
 #[derive(Deserialize)]
@@ -47,34 +47,38 @@ pub(crate) struct LeaseList {
 pub(crate) struct ListMetadata {
     /// The continuation token for the next page, or an empty string on the last page.
     #[serde(default, rename = "continue")]
-    pub(crate) next_page: String,
+    pub(crate) continue_token: String,
 }
 
 impl Lease {
     /// Returns the record's key, or `None` if the Lease belongs to another application.
     pub(crate) fn key(&self) -> Option<RecordKey> {
         let Metadata { name, labels, .. } = &self.metadata;
-        RecordKey::parse(labels.get(KEY).filter(|key| *key == name)?)
+        RecordKey::parse(labels.get(KEY_LABEL).filter(|key| *key == name)?)
     }
 
     /// Returns the record's key, data and version, or `None` if the Lease belongs to another
     /// application.
     pub(crate) fn into_record(mut self) -> Option<(RecordKey, Vec<u8>, String)> {
         let key = self.key()?;
-        let data = self.metadata.annotations.remove(DATA).unwrap_or_default();
+        let data = self
+            .metadata
+            .annotations
+            .remove(DATA_ANNOTATION)
+            .unwrap_or_default();
         let version = format!("{} {}", self.metadata.uid, self.metadata.resource_version);
         Some((key, data.into_bytes(), version))
     }
 
     /// Returns `true` if a sweep may delete this Lease.
-    pub(crate) fn is_due(&self, now: StoreTime) -> bool {
-        let keep_until = self.metadata.annotations.get(KEEP_UNTIL);
+    pub(crate) fn is_expired(&self, now: StoreTime) -> bool {
+        let keep_until = self.metadata.annotations.get(KEEP_UNTIL_ANNOTATION);
         let keep_until = keep_until.and_then(|micros| micros.parse().ok());
         keep_until.is_some_and(|micros| StoreTime::from_micros(micros) < now)
     }
 
     /// Builds a request body that deletes this Lease only if it is unchanged.
-    pub(crate) fn deletion(&self) -> Value {
+    pub(crate) fn delete_options(&self) -> Value {
         let Metadata {
             uid,
             resource_version,
@@ -88,7 +92,7 @@ impl Lease {
 ///
 /// Updates include the UID because, given only a stale `resourceVersion`, the server would recreate
 /// a Lease that has since been deleted.
-pub(crate) fn replacement(old: Option<&VersionedRecord>, new: &Record, now: StoreTime) -> Value {
+pub(crate) fn manifest(old: Option<&VersionedRecord>, new: &Record, now: StoreTime) -> Value {
     let version = old.and_then(|old| old.version()?.split_once(' '));
     let (uid, resource_version) = version.unzip();
     json!({
@@ -98,10 +102,10 @@ pub(crate) fn replacement(old: Option<&VersionedRecord>, new: &Record, now: Stor
             "name": new.key.as_str(),
             "uid": uid,
             "resourceVersion": resource_version,
-            "labels": { KEY: new.key.as_str() },
+            "labels": { KEY_LABEL: new.key.as_str() },
             "annotations": {
-                DATA: String::from_utf8_lossy(&new.data),
-                KEEP_UNTIL: new.keep_until.as_micros().to_string(),
+                DATA_ANNOTATION: String::from_utf8_lossy(&new.data),
+                KEEP_UNTIL_ANNOTATION: new.keep_until.as_micros().to_string(),
             },
         },
         "spec": new.holder.as_ref().map(|holder| spec(holder, now)),
@@ -109,7 +113,7 @@ pub(crate) fn replacement(old: Option<&VersionedRecord>, new: &Record, now: Stor
 }
 
 fn spec(holder: &RecordHolder, now: StoreTime) -> Value {
-    let seconds = (holder.until.as_micros() - now.as_micros()) / 1_000_000;
+    let seconds = (holder.expires_at.as_micros() - now.as_micros()) / 1_000_000;
     let now = UNIX_EPOCH + Duration::from_micros(now.as_micros().unsigned_abs());
     json!({
         "holderIdentity": holder.name,

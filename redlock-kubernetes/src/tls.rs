@@ -32,9 +32,9 @@ pub(crate) fn provider() -> Result<Arc<CryptoProvider>, ConfigError> {
 }
 
 /// Builds a configuration that trusts only the CA certificates in the given PEM file.
-pub(crate) fn config(authorities: &Path) -> Result<ClientConfig, Box<dyn Error>> {
+pub(crate) fn config(ca_file: &Path) -> Result<ClientConfig, Box<dyn Error>> {
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(authorities)? {
+    for certificate in CertificateDer::pem_file_iter(ca_file)? {
         roots.add(certificate?)?;
     }
     if roots.is_empty() {

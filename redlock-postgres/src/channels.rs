@@ -15,9 +15,9 @@ pub(crate) struct Channel(Arc<str>);
 
 impl Channel {
     /// Validates the channel name that the server returned for a lock.
-    pub(crate) fn of_lock(name: &str) -> Option<Self> {
+    pub(crate) fn for_lock(name: &str) -> Option<Self> {
         let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_');
-        let is_valid = (1..=LONGEST_NAME).contains(&name.len()) && name.bytes().all(is_allowed);
+        let is_valid = (1..=MAX_NAME_LEN).contains(&name.len()) && name.bytes().all(is_allowed);
         is_valid.then(|| Self(name.into()))
     }
 
@@ -37,10 +37,11 @@ impl Borrow<str> for Channel {
 /// changes rather than the number of channels.
 #[derive(Default)]
 pub(crate) struct Channels {
-    users: HashMap<Channel, usize>,
+    ref_counts: HashMap<Channel, usize>,
     /// The channels that still need a `LISTEN`.
     new: Vec<Channel>,
-    /// One entry for each dropped [`ChannelGuard`] that hasn't been subtracted from `users` yet.
+    /// One entry for each dropped [`ChannelGuard`] that hasn't been subtracted from `ref_counts`
+    /// yet.
     dropped: Arc<Mutex<Vec<Channel>>>,
 }
 
@@ -52,11 +53,11 @@ pub(crate) struct ChannelGuard {
 
 impl Channels {
     pub(crate) fn add(&mut self, channel: Channel) -> ChannelGuard {
-        let users = self.users.entry(channel.clone()).or_default();
-        if *users == 0 {
+        let count = self.ref_counts.entry(channel.clone()).or_default();
+        if *count == 0 {
             self.new.push(channel.clone());
         }
-        *users += 1;
+        *count += 1;
         let dropped = Arc::clone(&self.dropped);
         ChannelGuard { channel, dropped }
     }
@@ -78,10 +79,10 @@ impl Channels {
         let dropped = mem::take(&mut *locked(&self.dropped));
         let mut unused = Vec::new();
         for channel in dropped {
-            if let Entry::Occupied(mut users) = self.users.entry(channel) {
-                *users.get_mut() -= 1;
-                if *users.get() == 0 {
-                    unused.push(users.remove_entry().0);
+            if let Entry::Occupied(mut count) = self.ref_counts.entry(channel) {
+                *count.get_mut() -= 1;
+                if *count.get() == 0 {
+                    unused.push(count.remove_entry().0);
                 }
             }
         }
@@ -96,7 +97,7 @@ impl Drop for ChannelGuard {
 }
 
 /// The server allows 63 bytes, and the ticket suffix takes up 11 of them.
-const LONGEST_NAME: usize = 52;
+const MAX_NAME_LEN: usize = 52;
 
 #[cfg(test)]
 mod tests {
@@ -105,13 +106,13 @@ mod tests {
     #[test]
     fn names_that_could_change_the_sql_are_rejected() {
         for name in ["", "a\"", "a'", "a,b", "a b", "a\0", "é", &"a".repeat(53)] {
-            assert_eq!(Channel::of_lock(name), None, "{name}");
+            assert_eq!(Channel::for_lock(name), None, "{name}");
         }
     }
 
     #[test]
-    fn a_channel_is_left_after_its_last_user() {
-        let lock = Channel::of_lock("a").unwrap();
+    fn channel_is_unlistened_when_its_last_guard_drops() {
+        let lock = Channel::for_lock("a").unwrap();
         let ticket = lock.for_ticket(7);
         let mut channels = Channels::default();
         let both = [lock.clone(), ticket.clone()];

@@ -45,9 +45,9 @@ impl<M> Task<M> {
         let mut running = locked(&self.running);
         let running = match &mut *running {
             Some(running) if running.is_alive() => running,
-            ended => ended.insert(self.spawn()?),
+            slot => slot.insert(self.spawn()?),
         };
-        running.sender.send(message).map_err(|_| has_ended())
+        running.sender.send(message).map_err(|_| task_exited())
     }
 
     fn spawn(&self) -> Result<Running<M>, ClientError> {
@@ -66,8 +66,9 @@ impl<M> Task<M> {
 
 impl<M> Running<M> {
     fn is_alive(&self) -> bool {
-        let is_own = Handle::try_current().is_ok_and(|own| own.id() == self.runtime.id());
-        !self.sender.is_closed() && (is_own || !is_shutting_down(&self.runtime))
+        let is_current =
+            Handle::try_current().is_ok_and(|current| current.id() == self.runtime.id());
+        !self.sender.is_closed() && (is_current || !is_shutting_down(&self.runtime))
     }
 }
 
@@ -78,7 +79,7 @@ impl<M> Drop for Running<M> {
 }
 
 /// Returns the error for a task that exited without responding.
-pub(crate) fn has_ended() -> ClientError {
+pub(crate) fn task_exited() -> ClientError {
     ClientError::new(FailureKind::Closed, "the connection task exited")
 }
 

@@ -51,15 +51,15 @@ impl Table {
     pub(crate) fn sweep(&mut self, limit: u32) -> u64 {
         let mut deleted = 0;
         self.records.retain(|_, record| {
-            let is_due = record.keep_until < self.now && deleted < limit;
-            deleted += u32::from(is_due);
-            !is_due
+            let is_expired = record.keep_until < self.now && deleted < limit;
+            deleted += u32::from(is_expired);
+            !is_expired
         });
         deleted.into()
     }
 
-    pub(crate) fn advance(&mut self, time: Duration) {
-        self.now = self.now.after(time);
+    pub(crate) fn advance(&mut self, duration: Duration) {
+        self.now = self.now.after(duration);
     }
 }
 

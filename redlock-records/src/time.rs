@@ -22,8 +22,8 @@ impl StoreTime {
         self.0
     }
 
-    pub(crate) fn after(self, time: Duration) -> Self {
-        let micros = time.as_micros().try_into().unwrap_or(i64::MAX);
+    pub(crate) fn after(self, duration: Duration) -> Self {
+        let micros = duration.as_micros().try_into().unwrap_or(i64::MAX);
         Self::from_micros(self.0.saturating_add(micros))
     }
 

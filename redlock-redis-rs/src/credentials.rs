@@ -16,20 +16,23 @@ pub(crate) struct Provider(pub(crate) Arc<dyn StreamingCredentialsProvider>);
 impl Provider {
     /// Returns a copy of `client` with the current credentials, for connection types that don't
     /// accept a provider.
-    pub(crate) async fn log_in(&self, client: &Client) -> Result<Client, ClientError> {
-        let Some(login) = self.subscribe().next().await else {
+    pub(crate) async fn client_with_credentials(
+        &self,
+        client: &Client,
+    ) -> Result<Client, ClientError> {
+        let Some(credentials) = self.subscribe().next().await else {
             return Err(ClientError::not_sent(
                 FailureKind::Misconfigured,
                 "the provider returned no credentials",
             ));
         };
-        let login = login.map_err(client_error)?;
+        let credentials = credentials.map_err(client_error)?;
         let server = client.get_connection_info().clone();
         let settings = server
             .redis_settings()
             .clone()
-            .set_username(login.username())
-            .set_password(login.password());
+            .set_username(credentials.username())
+            .set_password(credentials.password());
         Client::open(server.set_redis_settings(settings)).map_err(client_error)
     }
 }

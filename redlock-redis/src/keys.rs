@@ -5,10 +5,10 @@
 
 use redlock_core::{Resource, SubscribeRequest, hash_tag};
 
-use crate::adapter::cluster::{hash_slot, in_hash_slot};
+use crate::adapter::cluster::{hash_slot, with_slot_tag};
 
 /// The key that the handshake uses to probe commands. It is never created.
-pub(crate) const CHECK: &str = "redlocks:check";
+pub(crate) const PROBE: &str = "redlocks:check";
 
 /// The default key for quarantine state, shared by all of a server's clients.
 pub(crate) const EPOCH: &str = "redlocks:epoch";
@@ -28,12 +28,12 @@ pub(crate) fn named_epoch(name: &str) -> String {
 
 /// Returns the key for a resource's fencing counter.
 pub(crate) fn fence(resource: &Resource) -> String {
-    companion("redlocks:fence", resource.as_str())
+    colocated_name("redlocks:fence", resource.as_str())
 }
 
 /// Returns the key for a resource's wait queue.
 pub(crate) fn queue(resource: &Resource) -> String {
-    companion("redlocks:queue", resource.as_str())
+    colocated_name("redlocks:queue", resource.as_str())
 }
 
 /// Returns the key that marks a resource as having subscribers. The queue's ACL pattern covers it.
@@ -43,7 +43,7 @@ pub(crate) fn subscriber_flag(resource: &Resource) -> String {
 
 /// Returns the resource's shared channel, followed by the waiter's own channel if it has a ticket.
 pub(crate) fn channels(request: &SubscribeRequest) -> impl Iterator<Item = String> {
-    let shared = companion("redlocks:released", request.resource.as_str());
+    let shared = colocated_name("redlocks:released", request.resource.as_str());
     let own = request
         .ticket_id
         .map(|id| format!("{shared}#redlocks:{id:010}"));
@@ -73,14 +73,14 @@ pub(crate) fn python_signal(resource: &Resource) -> String {
 /// * A resource without a `}` becomes a hash tag: `ab` becomes `kind:{ab}`.
 /// * Any other resource cannot become a hash tag, because of its `}`. It gets a generated tag with
 ///   the same slot: `a}b` becomes `kind#{BFBI}a}b`.
-fn companion(kind: &str, resource: &str) -> String {
+fn colocated_name(kind: &str, resource: &str) -> String {
     if !resource.contains('}') {
         return [kind, ":{", resource, "}"].concat();
     }
     if hash_tag(resource).is_some() {
         return [kind, "=", resource].concat();
     }
-    in_hash_slot(&format!("{kind}#"), hash_slot(resource)) + resource
+    with_slot_tag(&format!("{kind}#"), hash_slot(resource)) + resource
 }
 
 #[cfg(test)]
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn companions_are_in_the_slot_of_the_resource_and_of_no_other() {
+    fn colocated_names_are_unique_and_share_the_resource_slot() {
         let parts = ["a", "b", "{", "}", "{a}", "=", "#", ":"];
         let mut names = HashSet::new();
         for first in parts {
@@ -100,11 +100,14 @@ mod tests {
                 }
             }
         }
-        let companions: HashSet<_> = names.iter().map(|name| companion("kind", name)).collect();
-        assert_eq!(companions.len(), names.len());
+        let colocated: HashSet<_> = names
+            .iter()
+            .map(|name| colocated_name("kind", name))
+            .collect();
+        assert_eq!(colocated.len(), names.len());
         for name in &names {
             assert_eq!(
-                hash_slot(&companion("kind", name)),
+                hash_slot(&colocated_name("kind", name)),
                 hash_slot(name),
                 "{name}"
             );
@@ -113,8 +116,8 @@ mod tests {
 
     /// Clients of different versions must use the same counters and channels.
     #[test]
-    fn companions_have_the_documented_names() {
-        let names = ["ab", "a{b", "{a}b", "a}b"].map(|name| companion("kind", name));
+    fn colocated_names_have_the_documented_format() {
+        let names = ["ab", "a{b", "{a}b", "a}b"].map(|name| colocated_name("kind", name));
         assert_eq!(
             names,
             ["kind:{ab}", "kind:{a{b}", "kind={a}b", "kind#{BFBI}a}b"]

@@ -19,7 +19,7 @@ impl ServerTime {
 
     /// Returns the system's wall-clock time.
     #[cfg(feature = "tokio")]
-    pub(crate) fn time_of_day() -> Self {
+    pub(crate) fn wall_clock() -> Self {
         Self(nanos(std::time::UNIX_EPOCH.elapsed().unwrap_or_default()))
     }
 
@@ -55,7 +55,7 @@ impl ClockRate {
             "{rate} is not a valid clock rate"
         );
         // The cast saturates.
-        Self((rate * SECOND as f64).round() as u64)
+        Self((rate * NANOS_PER_SEC as f64).round() as u64)
     }
 }
 
@@ -74,50 +74,51 @@ pub(crate) struct SteppableClock {
 impl SteppableClock {
     /// Creates a clock with no drift.
     pub(crate) const fn new(now: Moment) -> Self {
-        Self::starting(now, START)
+        Self::with_reading(now, START)
     }
 
     /// Creates a clock with no drift that shows `reading` at `now`.
-    pub(crate) const fn starting(now: Moment, reading: ServerTime) -> Self {
+    pub(crate) const fn with_reading(now: Moment, reading: ServerTime) -> Self {
         Self {
             changed_at: now,
             reading,
-            rate: ClockRate(SECOND),
+            rate: ClockRate(NANOS_PER_SEC),
         }
     }
 
     /// Returns the reading at `now`.
     pub(crate) fn read(&self, now: Moment) -> ServerTime {
-        let passed = now.since(self.changed_at).as_nanos() * u128::from(self.rate.0);
-        let passed = u64::try_from(passed / u128::from(SECOND)).unwrap_or(u64::MAX);
-        ServerTime(self.reading.0.saturating_add(passed))
+        let elapsed = now.since(self.changed_at).as_nanos() * u128::from(self.rate.0);
+        let elapsed = u64::try_from(elapsed / u128::from(NANOS_PER_SEC)).unwrap_or(u64::MAX);
+        ServerTime(self.reading.0.saturating_add(elapsed))
     }
 
     /// Returns the first moment since the last change at which the reading is at least `time`.
     ///
     /// A stopped clock may never reach `time`. In that case, the result is later than the end of
     /// any simulation.
-    pub(crate) fn when(&self, time: ServerTime) -> Moment {
+    pub(crate) fn true_time(&self, time: ServerTime) -> Moment {
         let ahead = time.0.saturating_sub(self.reading.0);
         let ahead = match (ahead, self.rate.0) {
             (0, _) => 0,
             (_, 0) => u64::MAX,
             (ahead, rate) => {
-                let nanos = (u128::from(ahead) * u128::from(SECOND)).div_ceil(u128::from(rate));
+                let nanos =
+                    (u128::from(ahead) * u128::from(NANOS_PER_SEC)).div_ceil(u128::from(rate));
                 u64::try_from(nanos).unwrap_or(u64::MAX)
             }
         };
         self.changed_at.after(Duration::from_nanos(ahead))
     }
 
-    pub(crate) fn step_forward(&mut self, now: Moment, by: Duration) {
+    pub(crate) fn step_forward(&mut self, now: Moment, duration: Duration) {
         self.rebase(now);
-        self.reading.0 = self.reading.0.saturating_add(nanos(by));
+        self.reading.0 = self.reading.0.saturating_add(nanos(duration));
     }
 
-    pub(crate) fn step_back(&mut self, now: Moment, by: Duration) {
+    pub(crate) fn step_back(&mut self, now: Moment, duration: Duration) {
         self.rebase(now);
-        self.reading.0 = self.reading.0.saturating_sub(nanos(by));
+        self.reading.0 = self.reading.0.saturating_sub(nanos(duration));
     }
 
     pub(crate) fn set_rate(&mut self, now: Moment, rate: ClockRate) {
@@ -135,11 +136,11 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-const SECOND: u64 = 1_000_000_000;
+const NANOS_PER_SEC: u64 = 1_000_000_000;
 
 /// The initial reading of a server's clock. About 56 years after the Unix epoch is realistic, and
 /// leaves room for jumps in both directions.
-const START: ServerTime = ServerTime(56 * 365 * 24 * 3600 * SECOND);
+const START: ServerTime = ServerTime(56 * 365 * 24 * 3600 * NANOS_PER_SEC);
 
 #[cfg(test)]
 mod tests {
@@ -150,33 +151,36 @@ mod tests {
     }
 
     /// The milliseconds that the clock has counted since its start.
-    fn counted(clock: &SteppableClock, millis: u64) -> u64 {
+    fn elapsed_millis(clock: &SteppableClock, millis: u64) -> u64 {
         clock.read(at(millis)).millis() - START.millis()
     }
 
     #[test]
     fn jumps_and_rates_do_not_change_earlier_readings() {
         let mut clock = SteppableClock::new(at(0));
-        assert_eq!(counted(&clock, 100), 100);
+        assert_eq!(elapsed_millis(&clock, 100), 100);
         clock.set_rate(at(100), ClockRate::new(1.5));
-        assert_eq!(counted(&clock, 100), 100);
-        assert_eq!(counted(&clock, 200), 250);
+        assert_eq!(elapsed_millis(&clock, 100), 100);
+        assert_eq!(elapsed_millis(&clock, 200), 250);
         clock.step_forward(at(200), Duration::from_secs(1));
-        assert_eq!(counted(&clock, 300), 1400);
+        assert_eq!(elapsed_millis(&clock, 300), 1400);
         clock.step_back(at(300), Duration::from_millis(400));
-        assert_eq!(counted(&clock, 300), 1000);
+        assert_eq!(elapsed_millis(&clock, 300), 1000);
     }
 
     #[test]
-    fn when_is_the_inverse_of_read() {
+    fn true_time_is_the_inverse_of_read() {
         for rate in [0.9, 0.995, 1.0, 1.005, 2.0] {
             let mut clock = SteppableClock::new(at(3));
             clock.set_rate(at(5), ClockRate::new(rate));
             for ahead in [0, 1, 999_999, 1_000_003, 77_777_777_777] {
                 let time = ServerTime(clock.read(at(5)).0 + ahead);
-                let when = clock.when(time);
-                assert!(clock.read(when) >= time);
-                assert!(when == at(5) || clock.read(when.before(Duration::from_nanos(1))) < time);
+                let true_time = clock.true_time(time);
+                assert!(clock.read(true_time) >= time);
+                assert!(
+                    true_time == at(5)
+                        || clock.read(true_time.before(Duration::from_nanos(1))) < time
+                );
             }
         }
     }
@@ -185,10 +189,10 @@ mod tests {
     fn a_stopped_clock_never_reaches_a_later_time() {
         let mut clock = SteppableClock::new(at(0));
         clock.set_rate(at(10), ClockRate::new(0.0));
-        assert_eq!(counted(&clock, 1000), 10);
+        assert_eq!(elapsed_millis(&clock, 1000), 10);
         let time = clock.read(at(10));
-        assert_eq!(clock.when(time), at(10));
+        assert_eq!(clock.true_time(time), at(10));
         let century = Duration::from_secs(100 * 365 * 24 * 3600);
-        assert!(clock.when(ServerTime(time.0 + 1)) > at(10).after(5 * century));
+        assert!(clock.true_time(ServerTime(time.0 + 1)) > at(10).after(5 * century));
     }
 }

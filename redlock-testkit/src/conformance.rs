@@ -2,8 +2,8 @@
 //!
 //! To test your own backend, implement [`Subject`] for it and invoke
 //! [`conformance_tests!`](crate::conformance_tests), which generates one test per [`Rule`].
-//! Alternatively, [`Report::of`] checks all the rules in one call and returns a report that you can
-//! use to compare implementations.
+//! Alternatively, [`Report::run`] checks all the rules in one call and returns a report that you
+//! can use to compare implementations.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -22,13 +22,13 @@
 //!
 //! # #[tokio::main(flavor = "current_thread", start_paused = true)]
 //! # async fn main() {
-//! let report = Report::of("memory", async || Memory(MemoryNode::named("a"))).await;
-//! assert!(report.is_sound(), "{report}");
+//! let report = Report::run("memory", async || Memory(MemoryNode::named("a"))).await;
+//! assert!(report.passed(), "{report}");
 //! # }
 //! ```
 //!
 //! A rule that covers a capability the node doesn't [support](redlock_core::NodeInfo::supports) is
-//! reported as not applicable. However, a node that advertises a capability and then returns an
+//! reported as skipped. However, a node that advertises a capability and then returns an
 //! "unsupported" error for it fails the suite.
 //!
 //! # Limitations
@@ -46,6 +46,7 @@ mod fencing;
 mod identity;
 mod locks;
 mod multi_lock;
+mod mutual_exclusion;
 mod notifications;
 mod quarantine;
 mod queue;
@@ -53,7 +54,6 @@ mod report;
 mod rules;
 mod subscriptions;
 mod suite;
-mod turns;
 
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
@@ -61,14 +61,14 @@ use redlock_core::{LockNode, Resource, Runtime, Token, TokioRuntime, Ttl, async_
 
 pub use self::{
     report::Report,
-    rules::{Finding, Rule, check},
+    rules::{Outcome, Rule, check},
     suite::assert_conforms,
 };
 
 /// The system under test: one instance of a backend, and a way to connect nodes to it.
 ///
 /// Only [`open`](Self::open) is required. Most of the other methods set up a particular scenario,
-/// such as an outage. If you omit one, the rules that depend on it are reported as not applicable.
+/// such as an outage. If you omit one, the rules that depend on it are reported as skipped.
 ///
 /// Each rule is checked against a fresh subject, whose server must start out empty.
 #[async_trait]
@@ -93,36 +93,36 @@ pub trait Subject: Send + Sync {
     ///
     /// # Errors
     ///
-    /// Returns [`Lacking`] if the node also notifies subscribers when it discovers that their lock
-    /// is free.
-    fn notifies_only_on_request(&self) -> Result<(), Lacking> {
+    /// Returns [`Unsupported`] if the node also notifies subscribers when it discovers that their
+    /// lock is free.
+    fn notifies_only_on_request(&self) -> Result<(), Unsupported> {
         Ok(())
     }
 
     /// Opens a node that is connected to a different, independent server.
-    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Lacking> {
-        Err(Lacking::because("the subject has only one server"))
+    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Unsupported> {
+        Err(Unsupported::new("the subject has only one server"))
     }
 
     /// Returns the number of subscriptions that the server has for a resource.
-    async fn count_subscribers(&self, _resource: &Resource) -> Result<usize, Lacking> {
-        Err(Lacking::because("the subject cannot count subscribers"))
+    async fn count_subscribers(&self, _resource: &Resource) -> Result<usize, Unsupported> {
+        Err(Unsupported::new("the subject cannot count subscribers"))
     }
 
     /// Returns the passwords that were used to open the node.
-    fn secrets(&self) -> Result<Vec<String>, Lacking> {
-        Err(Lacking::because("the node has no password"))
+    fn secrets(&self) -> Result<Vec<String>, Unsupported> {
+        Err(Unsupported::new("the node has no password"))
     }
 
     /// Stores unrelated data, not a lock, under this resource's key.
-    async fn put_foreign(&self, _resource: &Resource) -> Result<(), Lacking> {
-        Err(Lacking::because("the subject cannot store unrelated data"))
+    async fn put_unrelated_data(&self, _resource: &Resource) -> Result<(), Unsupported> {
+        Err(Unsupported::new("the subject cannot store unrelated data"))
     }
 
     /// Returns the value and the expiry of a key that was stored with
-    /// [`put_foreign`](Self::put_foreign).
-    async fn read_foreign(&self, _resource: &Resource) -> Result<Vec<u8>, Lacking> {
-        Err(Lacking::because("the subject cannot read unrelated data"))
+    /// [`put_unrelated_data`](Self::put_unrelated_data).
+    async fn read_unrelated_data(&self, _resource: &Resource) -> Result<Vec<u8>, Unsupported> {
+        Err(Unsupported::new("the subject cannot read unrelated data"))
     }
 
     /// Stores a lock that is held by the given token and never expires.
@@ -130,47 +130,47 @@ pub trait Subject: Send + Sync {
         &self,
         _resource: &Resource,
         _token: &Token,
-    ) -> Result<(), Lacking> {
-        Err(Lacking::because(
+    ) -> Result<(), Unsupported> {
+        Err(Unsupported::new(
             "the subject cannot store locks without an expiry",
         ))
     }
 
     /// Clears any state that nodes have cached on the server, such as scripts.
-    async fn flush_script_cache(&self) -> Result<(), Lacking> {
-        Err(Lacking::because("the node caches nothing on the server"))
+    async fn flush_script_cache(&self) -> Result<(), Unsupported> {
+        Err(Unsupported::new("the node caches nothing on the server"))
     }
 
     /// Closes every node's connections while leaving the server running.
-    async fn cut_connections(&self) -> Result<(), Lacking> {
-        Err(Lacking::because("the node has no connection"))
+    async fn close_connections(&self) -> Result<(), Unsupported> {
+        Err(Unsupported::new("the node has no connection"))
     }
 
     /// Restarts the server without its data, then opens a node that has a restart
     /// [quarantine](redlock_core::RestartPolicy::Quarantine) with the given maximum TTL.
-    async fn open_in_quarantine(&self, _max_ttl: Ttl) -> Result<Arc<dyn LockNode>, Lacking> {
-        Err(Lacking::because("the node has no quarantine"))
+    async fn open_in_quarantine(&self, _max_ttl: Ttl) -> Result<Arc<dyn LockNode>, Unsupported> {
+        Err(Unsupported::new("the node has no quarantine"))
     }
 
     /// Stops the server or makes it unreachable.
-    async fn make_unreachable(&self) -> Result<(), Lacking> {
-        Err(Lacking::because("the subject cannot stop its server"))
+    async fn make_unreachable(&self) -> Result<(), Unsupported> {
+        Err(Unsupported::new("the subject cannot stop its server"))
     }
 }
 
 /// The reason why a [`Subject`] can't set up a scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lacking(Cow<'static, str>);
+pub struct Unsupported(Cow<'static, str>);
 
-impl Lacking {
+impl Unsupported {
     /// Creates a value with the reason to show in the report.
     #[must_use]
-    pub fn because(reason: impl Into<Cow<'static, str>>) -> Self {
+    pub fn new(reason: impl Into<Cow<'static, str>>) -> Self {
         Self(reason.into())
     }
 }
 
-impl fmt::Display for Lacking {
+impl fmt::Display for Unsupported {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }

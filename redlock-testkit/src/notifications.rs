@@ -17,7 +17,7 @@ pub(crate) trait NotificationSink: Send + Sync {
     fn notify(&self, notification: Notification);
 
     /// Signals that the subscription was closed.
-    fn end(&self);
+    fn close(&self);
 }
 
 /// The node's weak reference to a subscriber, which may have been dropped.
@@ -102,7 +102,7 @@ pub(crate) struct NotificationBuffer(Mutex<BufferState>);
 #[derive(Debug, Default)]
 struct BufferState {
     unread: VecDeque<Notification>,
-    ended: bool,
+    closed: bool,
     reader: Option<Waker>,
 }
 
@@ -112,14 +112,14 @@ impl NotificationBuffer {
         if let Some(notification) = state.unread.pop_front() {
             return Poll::Ready(Some(notification));
         }
-        if state.ended {
+        if state.closed {
             return Poll::Ready(None);
         }
-        let former = state.reader.replace(waker.clone());
+        let old_waker = state.reader.replace(waker.clone());
         drop(state);
         // Dropping a waker can drop its task and everything the task owns, so do it outside the
         // mutex.
-        drop(former);
+        drop(old_waker);
         Poll::Pending
     }
 
@@ -142,7 +142,7 @@ impl NotificationBuffer {
 impl NotificationSink for NotificationBuffer {
     fn notify(&self, notification: Notification) {
         self.update(|state| {
-            if !state.ended {
+            if !state.closed {
                 if state.unread.len() == CAPACITY {
                     state.unread.pop_front();
                 }
@@ -151,8 +151,8 @@ impl NotificationSink for NotificationBuffer {
         });
     }
 
-    fn end(&self) {
-        self.update(|state| state.ended = true);
+    fn close(&self) {
+        self.update(|state| state.closed = true);
     }
 }
 
@@ -188,7 +188,7 @@ mod tests {
         let buffer = Arc::default();
         let stream = stream(&buffer);
         (1..=1_000).for_each(|number| buffer.notify(notification(number)));
-        buffer.end();
+        buffer.close();
         buffer.notify(notification(1_001));
         let found: Vec<_> = stream.collect().now_or_never().unwrap();
         assert_eq!(found, (993..=1_000).map(notification).collect::<Vec<_>>());
@@ -219,7 +219,7 @@ mod tests {
         assert_eq!(wakes.1.load(Ordering::Relaxed), 1);
         assert_eq!(poll(), Poll::Ready(Some(notification(1))));
         assert!(poll().is_pending());
-        buffer.end();
+        buffer.close();
         assert_eq!(wakes.1.load(Ordering::Relaxed), 2);
         assert_eq!(poll(), Poll::Ready(None));
     }

@@ -35,7 +35,7 @@ impl SimRandom {
 
     /// Returns a random `u64`.
     #[must_use]
-    pub fn number(&self) -> u64 {
+    pub fn next_u64(&self) -> u64 {
         self.lock().next_u64()
     }
 
@@ -56,12 +56,12 @@ impl SimRandom {
         probability > 0.0 && self.lock().random::<f64>() < probability
     }
 
-    /// Returns a random duration in `shortest..=longest`.
+    /// Returns a random duration in `min..=max`.
     #[must_use]
-    pub fn between(&self, shortest: Duration, longest: Duration) -> Duration {
-        let spread = longest.saturating_sub(shortest).as_nanos();
+    pub fn between(&self, min: Duration, max: Duration) -> Duration {
+        let spread = max.saturating_sub(min).as_nanos();
         let spread = u64::try_from(spread).unwrap_or(u64::MAX);
-        shortest + Duration::from_nanos(self.below(spread.saturating_add(1)))
+        min + Duration::from_nanos(self.below(spread.saturating_add(1)))
     }
 
     fn lock(&self) -> MutexGuard<'_, Xoshiro256PlusPlus> {
@@ -84,9 +84,9 @@ mod tests {
     #[test]
     fn a_seed_gives_the_same_numbers_everywhere() {
         let random = SimRandom::new(1);
-        let numbers: Vec<u64> = (0..3).map(|_| random.number()).collect();
+        let numbers: Vec<u64> = (0..3).map(|_| random.next_u64()).collect();
         assert_eq!(numbers, EXPECTED);
-        assert_ne!(SimRandom::new(2).number(), EXPECTED[0]);
+        assert_ne!(SimRandom::new(2).next_u64(), EXPECTED[0]);
     }
 
     /// If these change, recorded seeds no longer reproduce their runs.

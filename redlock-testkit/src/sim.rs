@@ -52,7 +52,7 @@ use crate::random::SimRandom;
 /// * [`log_hash`](Self::log_hash) returns a fingerprint of the run.
 ///
 /// Clones share the same runtime. Tasks that never complete keep it alive until you call
-/// [`shut_down`](Self::shut_down).
+/// [`shutdown`](Self::shutdown).
 ///
 /// ```
 /// use std::time::Duration;
@@ -74,19 +74,19 @@ impl SimRuntime {
         Self(Arc::new(Executor::new(seed)))
     }
 
-    /// Makes each subsequent step take a random amount of time, up to `longest`.
+    /// Makes each subsequent step take a random amount of time, up to `max`.
     ///
     /// The default is zero, which means that the clock only jumps from timer to timer.
-    pub fn step_time(&self, longest: Duration) {
-        self.0.state().step_time = longest;
+    pub fn step_time(&self, max: Duration) {
+        self.0.state().step_time = max;
     }
 
     /// Injects random stalls, as if the operating system had descheduled a process.
     ///
-    /// Each time a [client](Self::client) reads its clock, it then stalls for up to `longest` with
+    /// Each time a [client](Self::client) reads its clock, it then stalls for up to `max` with
     /// the given probability. Stalls are disabled by default.
-    pub fn stalls(&self, probability: f64, longest: Duration) {
-        self.0.state().stalls = (probability, longest);
+    pub fn stalls(&self, probability: f64, max: Duration) {
+        self.0.state().stalls = (probability, max);
     }
 
     /// Registers a hook that runs after every step, meaning every task poll and every event. If the
@@ -137,10 +137,10 @@ impl SimRuntime {
     /// # Panics
     ///
     /// Panics if a task panics.
-    pub fn advance(&self, by: Duration) {
-        let end = self.now().after(by);
-        while self.now() <= end && self.0.step_until(None, end) != Step::Idle {}
-        self.0.state().move_to(end);
+    pub fn advance(&self, duration: Duration) {
+        let deadline = self.now().after(duration);
+        while self.now() <= deadline && self.0.step_until(None, deadline) != Step::Idle {}
+        self.0.state().move_to(deadline);
     }
 
     /// Calls `f` with [stalls](Self::stalls) disabled, so that it can read clocks without advancing
@@ -158,7 +158,7 @@ impl SimRuntime {
     ///
     /// # Errors
     ///
-    /// Returns [`NoRuntime`] if the runtime has been [shut down](Self::shut_down).
+    /// Returns [`NoRuntime`] if the runtime has been [shut down](Self::shutdown).
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Result<(), NoRuntime> {
         self.0.spawn(MAIN_CLIENT, Box::pin(task))
     }
@@ -168,8 +168,8 @@ impl SimRuntime {
     /// # Cancel safety
     ///
     /// Dropping the future cancels the timer.
-    pub fn sleep(&self, by: Duration) -> impl Future<Output = ()> + Send + 'static + use<> {
-        SimSleep::new(&self.0, MAIN_CLIENT, self.now().after(by))
+    pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static + use<> {
+        SimSleep::new(&self.0, MAIN_CLIENT, self.now().after(duration))
     }
 
     /// Creates a simulated process with its own clock and tasks.
@@ -193,28 +193,28 @@ impl SimRuntime {
     /// Returns the simulation's random number generator. Drawing from it changes the rest of the
     /// run.
     ///
-    /// Each `Redlock` needs its own generator, such as `SimRandom::new(sim.random().number())`.
+    /// Each `Redlock` needs its own generator, such as `SimRandom::new(sim.random().next_u64())`.
     #[must_use]
     pub fn random(&self) -> &SimRandom {
         self.0.random()
     }
 
     /// Writes a message to the log and includes it in the [hash](Self::log_hash).
-    pub fn note(&self, what: fmt::Arguments<'_>) {
-        self.0.note(what);
+    pub fn log(&self, message: fmt::Arguments<'_>) {
+        self.0.log(message);
     }
 
     /// Writes a message to the log without affecting the hash.
-    pub(crate) fn remark(&self, what: fmt::Arguments<'_>) {
-        self.0.remark(what);
+    pub(crate) fn log_unhashed(&self, message: fmt::Arguments<'_>) {
+        self.0.log_unhashed(message);
     }
 
     /// Starts recording log messages in memory, which slows the simulation down.
-    pub fn keep_log(&self) {
-        self.0.state().log.keep();
+    pub fn record_log(&self) {
+        self.0.state().log.record();
     }
 
-    /// Returns the messages logged since [`keep_log`](Self::keep_log) was called.
+    /// Returns the messages logged since [`record_log`](Self::record_log) was called.
     #[must_use]
     pub fn log_lines(&self) -> Vec<String> {
         self.0.state().log.lines().to_vec()
@@ -240,8 +240,8 @@ impl SimRuntime {
     }
 
     /// Drops all tasks, timers and hooks. Any later attempt to spawn a task fails.
-    pub fn shut_down(&self) {
-        self.0.shut_down();
+    pub fn shutdown(&self) {
+        self.0.shutdown();
     }
 }
 

@@ -24,7 +24,7 @@ pub struct Bridge {
     runtime: Handle,
     /// The ID of the process that created the bridge, used to detect a fork. It is atomic so that
     /// tests can change it.
-    process: AtomicU32,
+    pid: AtomicU32,
 }
 
 impl Bridge {
@@ -37,54 +37,54 @@ impl Bridge {
         Ok(Self {
             redlock,
             runtime: runtime.clone(),
-            process: AtomicU32::new(process::id()),
+            pid: AtomicU32::new(process::id()),
         })
     }
 
-    /// Polls `work` on the current thread until it is ready. The background thread drives its
+    /// Polls `future` on the current thread until it is ready. The background thread drives its
     /// connections and timers.
-    pub(super) fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        let refusal = |place| Error::CannotBlock(format!("cannot block {place}"));
+    pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> Result<T, Error> {
+        let cannot_block = |context| Error::CannotBlock(format!("cannot block {context}"));
         if self.is_forked() {
-            // Dropping `work` could release locks that belong to the parent process.
-            mem::forget(work);
-            return Err(refusal(
+            // Dropping `future` could release locks that belong to the parent process.
+            mem::forget(future);
+            return Err(cannot_block(
                 "in a forked process: create a new `Redlock` after the fork",
             ));
         }
         match Handle::try_current() {
-            Ok(_) => Err(refusal(
+            Ok(_) => Err(cannot_block(
                 "inside an async runtime: use the async API instead",
             )),
             // `block_on` would panic, and a panic in a thread-local destructor aborts the process.
             Err(error) if error.is_thread_local_destroyed() => {
-                Err(refusal("in a destructor while the thread is exiting"))
+                Err(cannot_block("in a destructor while the thread is exiting"))
             }
-            Err(_) => Ok(self.runtime.block_on(work)),
+            Err(_) => Ok(self.runtime.block_on(future)),
         }
     }
 
-    /// Runs `work` on the background thread and waits up to [`DROP_TIMEOUT`] for it. If this thread
-    /// isn't allowed to block, `work` is dropped instead.
+    /// Runs `future` on the background thread and waits up to [`DROP_TIMEOUT`] for it. If this
+    /// thread isn't allowed to block, `future` is dropped instead.
     ///
     /// This never panics, so it can be used while a panic unwinds.
-    pub(super) fn wait_at_most(&self, work: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn run_cleanup(&self, future: impl Future<Output = ()> + Send + 'static) {
         if is_inside_runtime() {
             return;
         }
-        let (alive, ended) = mpsc::channel::<()>();
+        let (alive, done) = mpsc::channel::<()>();
         self.runtime.spawn(async move {
-            work.await;
+            future.await;
             drop(alive);
         });
         // Nothing is sent: this returns when the task drops `alive`, or on timeout.
-        let _ = ended.recv_timeout(DROP_TIMEOUT);
+        let _ = done.recv_timeout(DROP_TIMEOUT);
     }
 
     /// Whether this process was forked after the thread started. A forked child has no background
     /// thread, may inherit locked mutexes, and must leave the parent's locks alone.
     pub(super) fn is_forked(&self) -> bool {
-        self.process.load(Ordering::Relaxed) != process::id()
+        self.pid.load(Ordering::Relaxed) != process::id()
     }
 }
 
@@ -96,7 +96,7 @@ impl Drop for Bridge {
             mem::forget(redlock);
             return;
         }
-        self.wait_at_most(async move {
+        self.run_cleanup(async move {
             redlock.flush(DROP_TIMEOUT).await;
         });
     }
@@ -131,10 +131,10 @@ mod tests {
     /// Simulates a fork, which would need unsafe code, by changing the process id. Unlike after a
     /// real fork, the thread still runs, and would execute a release that must not happen.
     fn fork(bridge: &Bridge) {
-        bridge.process.fetch_add(1, Ordering::Relaxed);
+        bridge.pid.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn is_fork(error: &Error) -> bool {
+    fn is_fork_error(error: &Error) -> bool {
         matches!(error, Error::CannotBlock(reason) if reason.contains("forked process"))
     }
 
@@ -148,16 +148,16 @@ mod tests {
         let parent = start(&nodes);
         let acquired = |name| {
             parent
-                .wait(parent.redlock.lock(name).into_future())
+                .block_on(parent.redlock.lock(name).into_future())
                 .unwrap()
                 .unwrap()
         };
         let one = acquired("one");
         let other = acquired("other");
         let owner = parent.redlock.lock("nested").reentrant();
-        let nested = parent.wait(owner.acquire()).unwrap().unwrap();
+        let nested = parent.block_on(owner.acquire()).unwrap().unwrap();
         let listed = parent
-            .wait(async { parent.redlock.list("") })
+            .block_on(async { parent.redlock.list("") })
             .unwrap()
             .unwrap();
         let runtime = parent.runtime.clone();
@@ -165,25 +165,25 @@ mod tests {
         fork(&parent);
         let child = Arc::new(parent);
 
-        let refused = |error: Error| assert!(is_fork(&error), "{error}");
-        refused(
+        let assert_fork_error = |error: Error| assert!(is_fork_error(&error), "{error}");
+        assert_fork_error(
             child
-                .wait(child.redlock.lock("new").into_future())
+                .block_on(child.redlock.lock("new").into_future())
                 .unwrap_err(),
         );
         let guard = Guard::new(one, &child);
-        refused(guard.extend(LONG).unwrap_err());
-        refused(guard.lost(LONG).unwrap_err());
+        assert_fork_error(guard.extend(LONG).unwrap_err());
+        assert_fork_error(guard.lost(LONG).unwrap_err());
         let mut listing = Listing {
             locks: Some(Box::pin(listed)),
             bridge: Arc::clone(&child),
         };
         assert!(matches!(
             listing.next(),
-            Some(Err(ListingError::CannotBlock(error))) if is_fork(&error)
+            Some(Err(ListingError::CannotBlock(error))) if is_fork_error(&error)
         ));
         assert!(listing.next().is_none());
-        refused(Guard::new(other, &child).release().unwrap_err());
+        assert_fork_error(Guard::new(other, &child).release().unwrap_err());
         drop(guard);
         drop(ReentrantGuard::new(nested, &child));
         drop(listing);
@@ -205,7 +205,7 @@ mod tests {
             fork(&redlock.bridge);
             Ok::<_, Infallible>("value".to_owned())
         });
-        assert!(matches!(result, Err(ComputeError::Lock(error)) if is_fork(&error)));
+        assert!(matches!(result, Err(ComputeError::Lock(error)) if is_fork_error(&error)));
         assert!(redlock.bridge.runtime.block_on(original.flush(LONG)));
         assert_eq!(count_keys(&nodes), 3, "the parent still holds its lock");
     }

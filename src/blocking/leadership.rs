@@ -4,7 +4,7 @@ use std::{mem, sync::Arc, time::Duration};
 
 use redlock_core::Error;
 use scopeguard::ScopeGuard;
-use tokio::time::timeout;
+use tokio::time;
 
 use super::{Lock, LossSignal, Redlock, bridge::Bridge};
 
@@ -50,10 +50,10 @@ impl Election {
     ///
     /// See the async [`Election::configure_lock`](crate::recipes::Election::configure_lock) for
     /// details.
-    pub fn configure_lock(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+    pub fn configure_lock(mut self, configure: impl FnOnce(Lock) -> Lock) -> Self {
         self.election = self
             .election
-            .configure_lock(|lock| settings(Lock::new(lock, &self.bridge)).lock);
+            .configure_lock(|lock| configure(Lock::new(lock, &self.bridge)).lock);
         self
     }
 
@@ -76,7 +76,7 @@ impl Election {
     /// [blocking isn't allowed](super#where-blocking-is-not-allowed).
     pub fn spawn(&self) -> Result<Leadership, Error> {
         let inner = Inner {
-            leadership: self.bridge.wait(async { self.election.spawn() })?,
+            leadership: self.bridge.block_on(async { self.election.spawn() })?,
             bridge: Arc::clone(&self.bridge),
         };
         Ok(Leadership(scopeguard::guard(inner, resign_on_drop)))
@@ -107,7 +107,7 @@ impl Leadership {
         self.0.leadership.term().map(|term| self.wrap(term))
     }
 
-    /// Blocks for up to `limit` until this process becomes the leader.
+    /// Blocks for up to `timeout` until this process becomes the leader.
     ///
     /// Returns `None` if it hasn't been elected by then, in which case it remains a candidate.
     ///
@@ -115,9 +115,13 @@ impl Leadership {
     ///
     /// Returns the same errors as [`Leadership::elected`](crate::recipes::Leadership::elected), or
     /// [`Error::CannotBlock`] if [blocking isn't allowed](super#where-blocking-is-not-allowed).
-    pub fn elected(&self, limit: Duration) -> Result<Option<Term>, Error> {
-        let elected = async { timeout(limit, self.0.leadership.elected()).await.ok() };
-        let term = self.0.bridge.wait(elected)?.transpose()?;
+    pub fn elected(&self, timeout: Duration) -> Result<Option<Term>, Error> {
+        let elected = async {
+            time::timeout(timeout, self.0.leadership.elected())
+                .await
+                .ok()
+        };
+        let term = self.0.bridge.block_on(elected)?.transpose()?;
         Ok(term.map(|term| self.wrap(term)))
     }
 
@@ -142,7 +146,7 @@ impl Leadership {
     /// released in the background.
     pub fn resign(self) -> Result<(), Error> {
         let Inner { leadership, bridge } = ScopeGuard::into_inner(self.0);
-        bridge.wait(leadership.resign())
+        bridge.block_on(leadership.resign())
     }
 
     fn wrap(&self, term: redlock_core::Term) -> Term {
@@ -156,7 +160,7 @@ fn resign_on_drop(Inner { leadership, bridge }: Inner) {
         // The election belongs to the parent process.
         mem::forget(leadership);
     } else {
-        bridge.wait_at_most(leadership.resign());
+        bridge.run_cleanup(leadership.resign());
     }
 }
 

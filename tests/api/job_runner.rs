@@ -102,7 +102,7 @@ fn runner(sim: &SimRuntime, cluster: &SimCluster, journal: &Journal) -> (Runner,
     let redlock = Redlock::builder()
         .nodes(cluster.links())
         .runtime(process.shared())
-        .random(Arc::new(SimRandom::new(sim.random().number())))
+        .random(Arc::new(SimRandom::new(sim.random().next_u64())))
         .build()
         .unwrap();
     (

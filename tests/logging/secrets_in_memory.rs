@@ -145,7 +145,7 @@ async fn recipes_show_no_token() {
 
 #[tokio::test(start_paused = true)]
 async fn errors_of_failing_nodes_show_no_token() {
-    for fault in [Fault::LoseRequest, Fault::LoseReply, Fault::HangAfter] {
+    for fault in [Fault::DropRequest, Fault::DropReply, Fault::HangAfter] {
         let setup = Setup::new();
         let transcript = &setup.transcript;
         let redlock = setup.redlock();

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use redlock_testkit::conformance::{Lacking, Subject};
+use redlock_testkit::conformance::{Subject, Unsupported};
 use redlocks::{
     node::{LockNode, async_trait},
     postgres::{PostgresConfig, PostgresNode},
@@ -22,7 +22,7 @@ use crate::support::{config, deadpool, patient};
 async fn all_rules_hold_through_pgbouncer() {
     let server = Arc::new(Postgres::start().unwrap());
     let subject = |name| OnPostgres::pooled(&server, name);
-    assert_all_rules(subject, &[LACKING, &["notifications"]].concat()).await;
+    assert_all_rules(subject, &[SKIPPED_RULES, &["notifications"]].concat()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -33,7 +33,7 @@ async fn exhaustive_all_rules_hold_with_the_example_for_deadpool() {
         patient(PostgresConfig::with_connector(Deadpool(deadpool(url))).schema(schema))
     };
     let subject = |name| OnPostgres::direct(&server, name, open);
-    assert_all_rules(subject, &[LACKING, &["notifications"]].concat()).await;
+    assert_all_rules(subject, &[SKIPPED_RULES, &["notifications"]].concat()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -44,18 +44,22 @@ async fn exhaustive_all_rules_hold_if_serializable_and_in_another_time_zone() {
         .set("timezone", "Pacific/Chatham")
         .set("datestyle", "German");
     let server = Arc::new(options.start().unwrap());
-    assert_all_rules(|name| OnPostgres::direct(&server, name, open), LACKING).await;
+    assert_all_rules(
+        |name| OnPostgres::direct(&server, name, open),
+        SKIPPED_RULES,
+    )
+    .await;
 }
 
 /// The rules that never apply. The table contains only locks, each with an expiry. It survives a
 /// restart, so there is no quarantine. It does not count subscribers: `traps` tests that their flag
 /// expires.
-pub(crate) const LACKING: &[&str] = &[
-    "other_data",
-    "an_extension_adds_no_expiry",
-    "lost_scripts_are_loaded_again",
-    "dropping_a_stream_ends_its_subscription",
-    "a_dropped_subscribe_leaves_no_subscription",
+pub(crate) const SKIPPED_RULES: &[&str] = &[
+    "unrelated_data",
+    "extend_never_adds_expiry",
+    "flushed_scripts_are_reloaded",
+    "dropping_stream_unsubscribes",
+    "cancelled_subscribe_leaves_no_subscription",
     "quarantine",
 ];
 
@@ -117,16 +121,16 @@ impl Subject for OnPostgres {
         Arc::new((self.open)(&url, name))
     }
 
-    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Lacking> {
+    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Unsupported> {
         let other = self.other.get_or_init(|| Postgres::start().unwrap());
         Ok(Arc::new((self.open)(&other.url(), &self.name)))
     }
 
-    fn secrets(&self) -> Result<Vec<String>, Lacking> {
+    fn secrets(&self) -> Result<Vec<String>, Unsupported> {
         Ok(vec![PASSWORD.into()])
     }
 
-    async fn cut_connections(&self) -> Result<(), Lacking> {
+    async fn close_connections(&self) -> Result<(), Unsupported> {
         let name = &self.name;
         // The pooler logs in with another role, and a listener has another application name.
         let sql = format!(
@@ -137,7 +141,7 @@ impl Subject for OnPostgres {
         Ok(())
     }
 
-    async fn make_unreachable(&self) -> Result<(), Lacking> {
+    async fn make_unreachable(&self) -> Result<(), Unsupported> {
         self.proxy.refuse();
         self.proxy.cut();
         Ok(())

@@ -19,7 +19,7 @@ use super::sqlx::{
 };
 use crate::{
     commits::{WAITING, lose_the_standby, waiting},
-    conformance::{LACKING, OnPostgres},
+    conformance::{OnPostgres, SKIPPED_RULES},
     support::{LONG, MS, acquire, builder, hour, patient, resource, token, wait_until},
 };
 
@@ -44,7 +44,11 @@ fn open(url: &str) -> PostgresNode {
 #[ignore = "slow"]
 async fn all_rules_hold() {
     let server = Arc::new(Postgres::start().unwrap());
-    assert_all_rules(|name| OnPostgres::direct(&server, name, open_in), LACKING).await;
+    assert_all_rules(
+        |name| OnPostgres::direct(&server, name, open_in),
+        SKIPPED_RULES,
+    )
+    .await;
 }
 
 #[tokio::test]

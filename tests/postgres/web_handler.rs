@@ -8,7 +8,7 @@ use axum::{
     extract::{Path, State},
     routing::{MethodRouter, post},
 };
-use redlocks_examples::axum::{Shop, order, order_with_lock};
+use redlocks_examples::axum::{AppState, order, order_with_lock};
 use redlocks_tests::postgres::Postgres;
 use sqlx::{Executor, PgPool};
 use tokio::{
@@ -26,13 +26,13 @@ async fn a_client_that_hangs_up_and_tries_again_gets_one_order() {
 
 #[tokio::test]
 async fn a_handler_that_owns_the_guard_itself_takes_two_orders() {
-    let handler = |State((redlock, pool, _)): State<Shop>, Path(customer): Path<i64>| {
+    let handler = |State((redlock, pool, _)): State<AppState>, Path(customer): Path<i64>| {
         order_with_lock(redlock, pool, customer)
     };
     assert_eq!(orders_after_a_retry(post(handler)).await, 2);
 }
 
-async fn orders_after_a_retry(handler: MethodRouter<Shop>) -> i64 {
+async fn orders_after_a_retry(handler: MethodRouter<AppState>) -> i64 {
     let server = Postgres::start().unwrap();
     server.sql(SLOW_TABLE).unwrap();
     let pool = PgPool::connect(&server.url()).await.unwrap();

@@ -43,7 +43,7 @@ fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
     let cluster = SimCluster::new(&sim, [3, 5][index(random, 2)]);
     cluster.network(Network {
         max_latency: ttl / 20,
-        lose_reply: 0.02,
+        drop_reply: 0.02,
         ..Network::default()
     });
     for node in cluster.nodes() {
@@ -78,7 +78,7 @@ fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
             .ttl(ttl)
             .node_timeout(ttl / 4)
             .retry(Retry::fixed(ttl / 4).unlimited())
-            .random(Arc::new(SimRandom::new(random.number())))
+            .random(Arc::new(SimRandom::new(random.next_u64())))
             .runtime(client.shared())
             .build()
             .expect("the settings are valid");

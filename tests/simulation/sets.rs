@@ -93,7 +93,7 @@ fn redlock(cluster: &SimCluster, client: &SimClient, random: &SimRandom, ttl: Du
         } else {
             Renewal::off()
         })
-        .random(Arc::new(SimRandom::new(random.number())))
+        .random(Arc::new(SimRandom::new(random.next_u64())))
         .runtime(client.shared())
         .build()
         .expect("the settings are valid")
@@ -144,7 +144,7 @@ impl Task {
     async fn round(&self) {
         let names = self.names();
         self.sim
-            .note(format_args!("task {} acquires {names:?}", self.number));
+            .log(format_args!("task {} acquires {names:?}", self.number));
         let lock = self.redlock.lock_all(names);
         let timeout = self.up_to(self.ttl * 3);
         let acquire = async {
@@ -249,10 +249,10 @@ fn network(random: &SimRandom, ttl: Duration) -> Network {
         spikes: if random.chance(0.5) { 0.02 } else { 0.0 },
         max_spike: ttl,
         connections: 1 + index(random, 2),
-        lose_request: if random.chance(0.3) { 0.02 } else { 0.0 },
-        lose_reply: if random.chance(0.3) { 0.02 } else { 0.0 },
+        drop_request: if random.chance(0.3) { 0.02 } else { 0.0 },
+        drop_reply: if random.chance(0.3) { 0.02 } else { 0.0 },
         duplicate: if random.chance(0.3) { 0.02 } else { 0.0 },
-        lose_notification: if random.chance(0.3) { 0.1 } else { 0.0 },
+        drop_notification: if random.chance(0.3) { 0.1 } else { 0.0 },
         ..Network::default()
     }
 }

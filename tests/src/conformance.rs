@@ -9,12 +9,12 @@ use redlock_testkit::conformance::{Rule, Subject, assert_conforms};
 /// new name for each rule, and must keep that rule's locks and faults apart from the others.
 pub async fn assert_all_rules<S: Subject + 'static>(
     subject: impl Fn(String) -> S,
-    lacking: &[&'static str],
+    skip: &[&'static str],
 ) {
     let check = |(number, &rule): (usize, &Rule)| {
         let subject = subject(format!("rule{number}"));
-        let lacking = lacking.to_vec();
-        tokio::spawn(async move { assert_conforms(rule.name(), &subject, &lacking).await })
+        let skip = skip.to_vec();
+        tokio::spawn(async move { assert_conforms(rule.name(), &subject, &skip).await })
     };
     let checks = stream::iter(Rule::ALL.iter().enumerate()).map(check);
     let results: Vec<_> = checks.buffer_unordered(6).collect().await;

@@ -160,7 +160,7 @@ pub fn leases(input: &[u8]) {
     assert_eq!(serde_json::from_str::<Lease>(&json).unwrap(), lease);
     // Counters follow the clock, which reaches this number in the year 2112.
     let is_usable =
-        lease.earlier_loss().is_none() && lease.fence().is_none_or(|it| it.get() < 1 << 52);
+        lease.loss_reason().is_none() && lease.fence().is_none_or(|it| it.get() < 1 << 52);
     run(async {
         let node = fake_node(Vec::new(), |command| {
             Ok(with_request_id(command, Value::ok()))

@@ -169,12 +169,12 @@ pub trait StoreServer: Debug + Send {
     }
 
     /// Puts data of another program where the added store would keep this lock.
-    fn put_foreign(&self, _store: &str, _lock: &str) -> Result<(), ServerError> {
+    fn put_unrelated_data(&self, _store: &str, _lock: &str) -> Result<(), ServerError> {
         Err(ServerError::Unsupported("other data among the locks"))
     }
 
     /// Returns all that the server has in that place.
-    fn read_foreign(&self, _store: &str, _lock: &str) -> Result<String, ServerError> {
+    fn read_unrelated_data(&self, _store: &str, _lock: &str) -> Result<String, ServerError> {
         Err(ServerError::Unsupported("other data among the locks"))
     }
 }

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_testkit::conformance::{Lacking, Subject};
+use redlock_testkit::conformance::{Subject, Unsupported};
 use redlocks::node::{LockNode, Resource, async_trait};
 use redlocks_tests::{
     conformance::assert_all_rules,
@@ -22,28 +22,32 @@ on_each_store!(#[ignore = "slow"] sync all_rules_hold, except: redis);
 #[tokio::main(worker_threads = 2)]
 async fn all_rules_hold(kind: Kind) {
     let store = Arc::new(kind.start());
-    assert_all_rules(|name| OnStore::new(kind, &store, name), &lacking(kind)).await;
+    assert_all_rules(
+        |name| OnStore::new(kind, &store, name),
+        &skipped_rules(kind),
+    )
+    .await;
 }
 
 /// The rules that do not apply to a store.
-fn lacking(kind: Kind) -> Vec<&'static str> {
+fn skipped_rules(kind: Kind) -> Vec<&'static str> {
     // Each lock has an expiry, and survives a restart. The server keeps no scripts.
     let everywhere = [
-        "an_extension_adds_no_expiry",
+        "extend_never_adds_expiry",
         "quarantine",
-        "lost_scripts_are_loaded_again",
+        "flushed_scripts_are_reloaded",
     ];
     let own: &[_] = match kind {
         Kind::Redis => unreachable!("Redis has its own suite"),
         // The table contains only locks, and does not count subscribers.
         Kind::Postgres => &[
-            "other_data",
-            "dropping_a_stream_ends_its_subscription",
-            "a_dropped_subscribe_leaves_no_subscription",
+            "unrelated_data",
+            "dropping_stream_unsubscribes",
+            "cancelled_subscribe_leaves_no_subscription",
         ],
         Kind::MySql => &["notifications"],
         // `tests/kubernetes` searches errors for the token of the account.
-        Kind::Kubernetes => &["notifications", "no_credentials_are_shown"],
+        Kind::Kubernetes => &["notifications", "credentials_are_redacted"],
     };
     [&everywhere, own].concat()
 }
@@ -84,42 +88,43 @@ impl Subject for OnStore {
         }
     }
 
-    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Lacking> {
+    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Unsupported> {
         Ok(open(&self.other.get_or_init(|| self.kind.start()).url()))
     }
 
-    fn secrets(&self) -> Result<Vec<String>, Lacking> {
+    fn secrets(&self) -> Result<Vec<String>, Unsupported> {
         if !self.proxy.url().contains(PASSWORD) {
-            return Err(Lacking::because("the URL has no password"));
+            return Err(Unsupported::new("the URL has no password"));
         }
         Ok(vec![PASSWORD.into()])
     }
 
-    async fn put_foreign(&self, resource: &Resource) -> Result<(), Lacking> {
+    async fn put_unrelated_data(&self, resource: &Resource) -> Result<(), Unsupported> {
         let server = self.store.server();
-        if_supported(server.put_foreign(&self.name, resource.as_str()))
+        if_supported(server.put_unrelated_data(&self.name, resource.as_str()))
     }
 
-    async fn read_foreign(&self, resource: &Resource) -> Result<Vec<u8>, Lacking> {
+    async fn read_unrelated_data(&self, resource: &Resource) -> Result<Vec<u8>, Unsupported> {
         let server = self.store.server();
-        if_supported(server.read_foreign(&self.name, resource.as_str())).map(String::into_bytes)
+        if_supported(server.read_unrelated_data(&self.name, resource.as_str()))
+            .map(String::into_bytes)
     }
 
-    async fn cut_connections(&self) -> Result<(), Lacking> {
+    async fn close_connections(&self) -> Result<(), Unsupported> {
         self.proxy.cut();
         Ok(())
     }
 
-    async fn make_unreachable(&self) -> Result<(), Lacking> {
+    async fn make_unreachable(&self) -> Result<(), Unsupported> {
         self.proxy.refuse();
         self.proxy.cut();
         Ok(())
     }
 }
 
-fn if_supported<T>(result: Result<T, ServerError>) -> Result<T, Lacking> {
+fn if_supported<T>(result: Result<T, ServerError>) -> Result<T, Unsupported> {
     match result {
-        Err(error @ ServerError::Unsupported(_)) => Err(Lacking::because(error.to_string())),
+        Err(error @ ServerError::Unsupported(_)) => Err(Unsupported::new(error.to_string())),
         other => Ok(other.unwrap()),
     }
 }

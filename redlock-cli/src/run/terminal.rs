@@ -34,26 +34,26 @@ impl Terminal {
     pub(super) fn offer(&self) {
         let is_piped = fs::metadata("/dev/stdout").is_ok_and(|file| file.file_type().is_fifo());
         if stdin().is_terminal() && !is_piped {
-            self.give();
+            self.hand_off();
         }
     }
 
     /// Hands the foreground from this process to the command. Returns whether the command is now in
     /// the foreground.
-    pub(super) fn give(&self) -> bool {
-        if self.is_given() {
+    pub(super) fn hand_off(&self) -> bool {
+        if self.is_command_in_foreground() {
             return true;
         }
         self.move_foreground(getpgrp(), self.command)
     }
 
     /// Takes the foreground back from the command, if the command has it.
-    pub(super) fn take_back(&self) {
+    pub(super) fn reclaim(&self) {
         self.move_foreground(self.command, getpgrp());
     }
 
     /// Whether the command is in the foreground.
-    pub(super) fn is_given(&self) -> bool {
+    pub(super) fn is_command_in_foreground(&self) -> bool {
         tcgetpgrp(&self.device) == Ok(self.command)
     }
 
@@ -67,7 +67,7 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        self.take_back();
+        self.reclaim();
     }
 }
 
@@ -79,7 +79,7 @@ pub(super) fn block_signals() {
 }
 
 /// Calls `f` with SIGTTIN and SIGTTOU temporarily unblocked.
-pub(super) fn unblock_signals<T>(f: impl FnOnce() -> T) -> T {
+pub(super) fn with_signals_unblocked<T>(f: impl FnOnce() -> T) -> T {
     let _ = signals().thread_unblock();
     let result = f();
     block_signals();

@@ -30,7 +30,7 @@ fn status_shows_whether_a_lock_is_held() {
         (1..60_000).contains(&held.json("remaining_ms").as_u64().unwrap()),
         "{held:?}"
     );
-    assert_eq!(held.json("nodes")[0]["answer"], "failed");
+    assert_eq!(held.json("nodes")[0]["response"], "failed");
     cli.servers[1].kill();
     let unknown = cli.run(&["status", "a"]);
     assert_eq!(

@@ -107,7 +107,7 @@ fn missing_persistence_is_a_risk() {
         found(&cli, &output).contains(&("restarted".to_owned(), Some(0))),
         "{output:?}"
     );
-    let unknown = cli.run(&["doctor", "--accept", "replica"]);
+    let unknown = cli.run(&["doctor", "--accept", "is-replica"]);
     assert_eq!(
         unknown.code,
         Some(2),
@@ -139,7 +139,7 @@ fn wrong_server_settings_are_found() {
     cli.servers[2].make_read_only().unwrap();
     assert_eq!(
         names(&cli, &[]),
-        (Some(1), vec![("replica".to_owned(), Some(2))])
+        (Some(1), vec![("is-replica".to_owned(), Some(2))])
     );
     cli.servers[1].kill();
     let (code, found) = names(&cli, &[]);
@@ -251,7 +251,7 @@ fn a_server_may_return_any_numbers() {
         "{output:?}"
     );
     let findings = output.json("findings");
-    let is_clock = |finding: &serde_json::Value| finding["name"] == "clock";
+    let is_clock = |finding: &serde_json::Value| finding["name"] == "clock-skew";
     assert!(
         findings.as_array().unwrap().iter().any(is_clock),
         "{output:?}"
@@ -293,7 +293,7 @@ fn a_server_with_two_addresses_is_found() {
     let findings = output.json("findings");
     assert_eq!(findings[0]["name"], "same-server", "{findings}");
     assert_eq!(findings[0]["node"], format!("localhost:{port}"));
-    assert_eq!(findings[1]["name"], "even-number");
+    assert_eq!(findings[1]["name"], "even-node-count");
 }
 
 #[test]

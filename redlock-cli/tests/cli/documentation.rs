@@ -73,7 +73,7 @@ fn the_examples_of_the_help_succeed() {
         "doctor",
         "sql",
         "completions",
-        "manual",
+        "man",
     ];
     for command in commands {
         let help = CommandOutput::new(redlock(&[command, "--help"]).output().unwrap()).stdout;
@@ -140,14 +140,14 @@ fn the_help_of_every_command_is_tested() {
         "doctor",
         "sql",
         "completions",
-        "manual",
+        "man",
         "help",
     ];
     assert_eq!(names, tested);
 }
 
 #[test]
-fn completions_and_manual_pages_describe_the_commands() {
+fn completions_and_man_pages_describe_the_commands() {
     let print = |args: &[&str]| CommandOutput::new(redlock(args).output().unwrap()).stdout;
     for shell in ["bash", "zsh", "fish"] {
         assert!(
@@ -155,10 +155,9 @@ fn completions_and_manual_pages_describe_the_commands() {
             "{shell}"
         );
     }
-    assert!(print(&["manual"]).contains(".TH redlock 1"));
-    let folder =
-        Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("manual-{}", std::process::id()));
-    assert_eq!(print(&["manual", folder.to_str().unwrap()]), "");
+    assert!(print(&["man"]).contains(".TH redlock 1"));
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("man-{}", std::process::id()));
+    assert_eq!(print(&["man", folder.to_str().unwrap()]), "");
     assert!(
         fs::read_to_string(folder.join("redlock-run.1"))
             .unwrap()

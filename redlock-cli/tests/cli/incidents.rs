@@ -62,7 +62,7 @@ async fn semaphores_and_reader_writer_locks_are_shown_under_their_names() {
     );
     until_shown(
         &urls,
-        &["list", "--parts"],
+        &["list", "--internal"],
         "render#redlocks:{37ec}permit:1\t",
     )
     .await;

@@ -35,7 +35,7 @@ fn a_new_server_passes_the_strict_setting_without_a_quarantine() {
 }
 
 #[test]
-fn delayed_writes_are_a_risk_that_the_strict_setting_rejects() {
+fn non_durable_commits_are_a_risk_that_strict_mode_rejects() {
     let options = PostgresOptions::new().set("synchronous_commit", "off");
     let server = options.start().unwrap();
     let url = &server.url();

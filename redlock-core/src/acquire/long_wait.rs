@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The interval at which a waiting acquisition is reported to observers.
-const LONG_WAIT: Duration = Duration::from_secs(30);
+const LONG_WAIT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// State shared by this process's long-waiting acquisitions of the same lock.
 #[derive(Default)]
@@ -26,12 +26,12 @@ struct LongWaits {
 }
 
 impl Acquisition {
-    /// Runs concurrently with a wait and starts reporting it after [`LONG_WAIT`].
+    /// Runs concurrently with a wait and starts reporting it after [`LONG_WAIT_INTERVAL`].
     pub(super) async fn report_if_long(&self) -> Infallible {
-        if !self.spec.trace.is_on() && !self.may_warn() {
+        if !self.spec.trace.is_enabled() && !self.may_warn() {
             return pending().await;
         }
-        self.sleep(LONG_WAIT).await;
+        self.sleep(LONG_WAIT_INTERVAL).await;
         // Boxed so that short waits don't pay for this future's memory.
         self.report_long_wait().boxed().await
     }
@@ -41,36 +41,39 @@ impl Acquisition {
     async fn report_long_wait(&self) -> Infallible {
         let nodes = self.nodes();
         let resources = &self.spec.resources;
-        let shared = nodes.warned.long_waits.get::<LongWaits>(resources.first());
+        let shared = nodes
+            .warnings
+            .long_waits
+            .get::<LongWaits>(resources.first());
         let has_warned = &shared.has_warned;
-        let mut elapsed = LONG_WAIT;
-        while self.spec.trace.is_on() || !has_warned.load(Ordering::Relaxed) {
+        let mut elapsed = LONG_WAIT_INTERVAL;
+        while self.spec.trace.is_enabled() || !has_warned.load(Ordering::Relaxed) {
             let holder = self.recent_holder(&shared).await;
             let holder = holder.as_ref();
             let held_for = holder.and_then(Holder::held_for).unwrap_or(elapsed);
-            let looks_wrong = self.may_warn() && held_for >= self.spec.expected_hold;
+            let should_warn = self.may_warn() && held_for >= self.spec.expected_hold;
             let kind = EventKind::LongWait {
                 elapsed,
                 holder,
-                is_warning: looks_wrong && !has_warned.swap(true, Ordering::Relaxed),
+                is_warning: should_warn && !has_warned.swap(true, Ordering::Relaxed),
             };
             nodes.observers.emit(resources, None, kind);
-            self.sleep(LONG_WAIT).await;
-            elapsed = elapsed.saturating_add(LONG_WAIT);
+            self.sleep(LONG_WAIT_INTERVAL).await;
+            elapsed = elapsed.saturating_add(LONG_WAIT_INTERVAL);
         }
         pending().await
     }
 
     fn may_warn(&self) -> bool {
-        self.spec.expected_hold < Duration::MAX && self.nodes().observers.want_warnings()
+        self.spec.expected_hold < Duration::MAX && self.nodes().observers.wants_warnings()
     }
 
     /// Looks up the holder, reusing the result if another acquisition has just done so.
     async fn recent_holder(&self, shared: &LongWaits) -> Option<Holder> {
-        let (read_again_at, holder) = &mut *shared.holder.lock().await;
-        if *read_again_at <= self.nodes().now() {
+        let (refresh_at, holder) = &mut *shared.holder.lock().await;
+        if *refresh_at <= self.nodes().now() {
             *holder = self.find_holder().await;
-            *read_again_at = self.nodes().now().after(Duration::from_secs(1));
+            *refresh_at = self.nodes().now().after(Duration::from_secs(1));
         }
         holder.clone()
     }

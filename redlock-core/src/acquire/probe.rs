@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::{
-    fanout::{Nodes, Priority, read_majority},
+    fanout::{Nodes, Priority, read_quorum},
     outcome::{Action, Error, Report},
     rules::{BlockedBy, Responses},
     types::{KeyState, NodeResponse, Resource, ResourceSet, Vote},
@@ -14,7 +14,7 @@ pub(crate) struct Probe {
     resources: ResourceSet,
     /// Each responding node's index and keys, in the same order as `resources`. Empty if there was
     /// no quorum.
-    answers: Vec<(usize, Vec<KeyState>)>,
+    node_keys: Vec<(usize, Vec<KeyState>)>,
 }
 
 impl Probe {
@@ -24,10 +24,10 @@ impl Probe {
         resources: ResourceSet,
         priority: Priority,
     ) -> Self {
-        let answers = read_majority(nodes, resources.clone(), priority).await;
+        let node_keys = read_quorum(nodes, resources.clone(), priority).await;
         Self {
             resources,
-            answers: answers.unwrap_or_default(),
+            node_keys: node_keys.unwrap_or_default(),
         }
     }
 
@@ -41,7 +41,7 @@ impl Probe {
     pub(crate) fn free_nodes(&self, nodes: &Nodes, resource: &Resource) -> Result<usize, Error> {
         let position = self.resources.iter().position(|other| other == resource);
         let mut keys = self
-            .answers
+            .node_keys
             .iter()
             .filter_map(|(node, keys)| Some((node, keys.get(position?)?)));
         let mut responses = Responses::new(nodes.quorum);
@@ -61,10 +61,10 @@ impl Probe {
             };
             responses.record(*node, NodeResponse::Vote(refusal));
         }
-        if free > 0 || self.answers.is_empty() {
+        if free > 0 || self.node_keys.is_empty() {
             return Ok(free);
         }
-        let holder = BlockedBy::of(&responses).holder();
+        let holder = BlockedBy::from_responses(&responses).holder();
         let mut report = Report::new(&nodes.labels, Action::Acquire, &resource.into(), responses);
         report.holder = keys.find_map(|(_, key)| match key {
             KeyState::Held { token, .. } if holder.is_some() => Some(nodes.holder(token)),

@@ -34,7 +34,7 @@ pub(crate) enum WaitReason {
     #[default]
     Unknown,
     /// The lock went to someone else, and no attempt has failed since.
-    Others,
+    Contended,
     /// The last attempt failed.
     Failed(Box<Error>),
 }
@@ -65,12 +65,12 @@ impl WaitReason {
         match self {
             Self::Unknown if nodes.has_queued_requests() => Error::Overloaded,
             Self::Unknown => Error::Unavailable(report(Responses::new(nodes.quorum))),
-            Self::Others => Error::Contended(report(Responses::not_asked(nodes.quorum))),
+            Self::Contended => Error::Contended(report(Responses::not_asked(nodes.quorum))),
             Self::Failed(mut error) => {
                 if let Error::Contended(report) = &mut *error
                     && let Some(holder) = &mut report.holder
                 {
-                    holder.seen_at(nodes.runtime.wall_clock());
+                    holder.update_held_for(nodes.runtime.wall_clock());
                 }
                 *error
             }
@@ -101,7 +101,7 @@ impl ProcessState {
     }
 
     /// Clears the holder seen by the last attempt, now that it has released the lock.
-    pub(super) fn forget_holder(&self) {
+    pub(super) fn clear_holder(&self) {
         if let WaitReason::Failed(error) = &mut *locked(&self.reason)
             && let Error::Contended(report) = &mut **error
         {

@@ -23,7 +23,7 @@ pub(crate) struct LockSpec {
 
 impl LockSpec {
     /// Returns `true` if both specs produce guards with the same settings and owner.
-    pub(crate) fn has_settings_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_settings(&self, other: &Self) -> bool {
         self.settings == other.settings && self.owner == other.owner
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct Subscriptions {
     /// The nodes that haven't responded to the initial subscription request yet.
     pending: NodeSet,
     /// The number of subscribed nodes needed to hear about every release.
-    enough: usize,
+    required: usize,
     /// The ID of this process's current or future ticket.
     pub(super) ticket_id: Option<u32>,
     /// When the last subscription or notification arrived, which may have started a throttle
@@ -49,8 +49,8 @@ impl Subscriptions {
         let can_notify = |index: &usize| nodes[*index].info().supports(Capability::Notifications);
         let pending: NodeSet = (0..nodes.count()).filter(can_notify).collect();
         for index in nodes.quorum.all().difference(pending).iter() {
-            if nodes[index].info().has_unused_notifications() {
-                nodes.warn_if_silent(index, None);
+            if nodes[index].info().notifications_unconfigured() {
+                nodes.warn_no_notifications(index, None);
             }
         }
         let events = pending
@@ -61,7 +61,7 @@ impl Subscriptions {
             events,
             connected: NodeSet::EMPTY,
             pending,
-            enough: nodes.quorum.blocking_minority(),
+            required: nodes.quorum.blocking_minority(),
             ticket_id,
             heard_at: Moment::ORIGIN,
             nodes: Arc::clone(nodes),
@@ -70,16 +70,16 @@ impl Subscriptions {
 
     /// Returns `true` if every possible quorum includes a subscribed node.
     pub(super) fn are_sufficient(&self) -> bool {
-        self.connected.len() >= self.enough
+        self.connected.len() >= self.required
     }
 
     /// Waits until enough nodes are subscribed, every node has responded, or `until` is reached.
     pub(super) async fn connect(&mut self, until: Moment) {
-        let mut time_limit = self.nodes.timer(until).fuse();
+        let mut timer = self.nodes.timer(until).fuse();
         while !self.are_sufficient() && !self.pending.is_empty() {
             select_biased! {
                 _ = self.next().fuse() => {}
-                () = time_limit => return,
+                () = timer => return,
             }
         }
     }
@@ -166,7 +166,7 @@ impl NodeSubscription {
             self.failures = 1;
         }
         if !is_first {
-            self.pause().await;
+            self.backoff().await;
         }
         let node = &self.nodes[self.index];
         let label = &self.nodes.labels[self.index];
@@ -181,8 +181,8 @@ impl NodeSubscription {
             Err(error) => {
                 if error.kind().is_permanent() {
                     // This needs an operator's attention, so skip to the maximum backoff.
-                    self.nodes.warn_if_silent(self.index, Some(error));
-                    self.failures = MANY_FAILURES;
+                    self.nodes.warn_no_notifications(self.index, Some(error));
+                    self.failures = MAX_BACKOFF_FAILURES;
                 }
                 stream::iter([SubscriptionEvent::Disconnected]).boxed()
             }
@@ -192,12 +192,17 @@ impl NodeSubscription {
     }
 
     /// Waits before resubscribing, using exponential backoff with jitter.
-    async fn pause(&self) {
+    async fn backoff(&self) {
         let doublings = self.failures.saturating_sub(1).min(16);
-        let longest = MIN_PAUSE.saturating_mul(1 << doublings).min(MAX_PAUSE);
+        let max_delay = INITIAL_BACKOFF
+            .saturating_mul(1 << doublings)
+            .min(MAX_BACKOFF);
         let random = f64::from(self.nodes.random_u32()) / f64::from(u32::MAX);
-        let end = self.nodes.now().after(longest.mul_f64(1.0 - random / 2.0));
-        self.nodes.runtime.sleep_until(end).await;
+        let retry_at = self
+            .nodes
+            .now()
+            .after(max_delay.mul_f64(1.0 - random / 2.0));
+        self.nodes.runtime.sleep_until(retry_at).await;
     }
 }
 
@@ -225,7 +230,7 @@ fn until_disconnected(
 }
 
 /// A failure count high enough to select the maximum backoff.
-const MANY_FAILURES: u32 = 16;
+const MAX_BACKOFF_FAILURES: u32 = 16;
 
 /// A subscription that lasts this long resets the failure count.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
@@ -233,5 +238,5 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// The maximum number of events that `discard` skips at a time. Nodes usually buffer far fewer.
 const MAX_DISCARDED: usize = 1024;
 
-const MIN_PAUSE: Duration = Duration::from_millis(20);
-const MAX_PAUSE: Duration = Duration::from_secs(30);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);

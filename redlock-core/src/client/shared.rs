@@ -30,17 +30,17 @@ impl Client {
     }
 
     /// Requests the state of a lock from all nodes. Once the state is known, waits at most
-    /// `time_for_others` for the remaining nodes.
+    /// `slow_node_timeout` for the remaining nodes.
     pub(crate) async fn inspect(
         &self,
         resource: Resource,
-        time_for_others: Duration,
+        slow_node_timeout: Duration,
     ) -> Result<Status, Error> {
         inspect(
             &self.nodes,
             resource,
             self.settings().drift,
-            time_for_others,
+            slow_node_timeout,
             Priority::Normal,
         )
         .await
@@ -66,7 +66,7 @@ impl Client {
                 .find(|node| !node.info().supports(capability))
         };
         let is_multi = resources.only().is_none();
-        let problem = if is_multi && let Some(node) = without(Capability::MultiLock) {
+        let message = if is_multi && let Some(node) = without(Capability::MultiLock) {
             format!("{} does not support multi-resource locks", node.label())
         } else if is_multi && settings.fencing {
             format!(
@@ -81,6 +81,6 @@ impl Client {
         } else {
             return Ok(());
         };
-        Err(ConfigError::new(problem))
+        Err(ConfigError::new(message))
     }
 }

@@ -35,7 +35,7 @@ pub(super) enum Purpose {
 }
 
 impl Purpose {
-    pub(super) const fn of(operation: Operation) -> Self {
+    pub(super) const fn for_operation(operation: Operation) -> Self {
         match operation {
             Operation::Acquire { .. } => Self::Acquire,
             _ => Self::Write,
@@ -65,9 +65,9 @@ impl Nodes {
     /// Records a request's outcome. `error` is `None` if the node responded normally.
     pub(super) fn record_health(&self, index: usize, purpose: Purpose, error: Option<&NodeError>) {
         match error {
-            _ if !self.observers.want_warnings() => {}
+            _ if !self.observers.wants_warnings() => {}
             Some(error) => self.record_failure(index, purpose, error),
-            None => self.record_answer(index, purpose),
+            None => self.record_success(index, purpose),
         }
     }
 
@@ -75,22 +75,22 @@ impl Nodes {
     ///
     /// A node can refuse without writing anything, so this doesn't prove that writes have
     /// recovered. However, refusals are all that a follower ever receives, so they count as a
-    /// recovery once the failures have stopped for [`QUIET_TIME`].
+    /// recovery once the failures have stopped for [`QUIET_PERIOD`].
     pub(super) fn record_refusal(&self, index: usize, purpose: Purpose) {
         let is_in_doubt = |health: &Health| {
-            health.is_reported && self.now().since(health.last_failure) < QUIET_TIME
+            health.is_reported && self.now().since(health.last_failure) < QUIET_PERIOD
         };
-        let is_in_doubt = locked(&self.warned.health)
+        let is_in_doubt = locked(&self.warnings.health)
             .get(&index)
             .is_some_and(is_in_doubt);
-        let shown = if is_in_doubt { Purpose::Read } else { purpose };
-        self.record_health(index, shown, None);
+        let proven = if is_in_doubt { Purpose::Read } else { purpose };
+        self.record_health(index, proven, None);
     }
 
     fn record_failure(&self, index: usize, purpose: Purpose, error: &NodeError) {
         let now = self.now();
-        let mut all = locked(&self.warned.health);
-        let health = all.entry(index).or_default();
+        let mut by_node = locked(&self.warnings.health);
+        let health = by_node.entry(index).or_default();
         let affected = purpose.affected_by(error);
         let since = health.since(affected).unwrap_or(now);
         health.failing_since.insert(affected, since);
@@ -99,13 +99,13 @@ impl Nodes {
         if elapsed.is_zero() || error.kind() != FailureKind::TimedOut {
             health.cause = Some(error.clone());
         }
-        if health.is_reported || elapsed < SHORTEST_OUTAGE || now < health.next_report_at {
+        if health.is_reported || elapsed < MIN_REPORTED_OUTAGE || now < health.next_report_at {
             return;
         }
         health.is_reported = true;
         health.next_report_at = now.after(REPORT_INTERVAL);
         let error = health.cause.as_ref().unwrap_or(error).clone();
-        drop(all);
+        drop(by_node);
         let warning = Warning::FailingNode {
             label: Arc::clone(&self.labels[index]),
             elapsed,
@@ -114,9 +114,9 @@ impl Nodes {
         self.observers.notify(Observer::warning, &warning);
     }
 
-    fn record_answer(&self, index: usize, purpose: Purpose) {
-        let mut all = locked(&self.warned.health);
-        let Some(health) = all.get_mut(&index) else {
+    fn record_success(&self, index: usize, purpose: Purpose) {
+        let mut by_node = locked(&self.warnings.health);
+        let Some(health) = by_node.get_mut(&index) else {
             return;
         };
         let since = health.since(purpose);
@@ -128,7 +128,7 @@ impl Nodes {
             && health.is_reported
         {
             health.is_reported = false;
-            drop(all);
+            drop(by_node);
             let event = NodeRecovered {
                 label: &self.labels[index],
                 elapsed: self.now().since(since),
@@ -139,10 +139,10 @@ impl Nodes {
 }
 
 /// Failures that last less than this are treated as routine stalls and aren't reported.
-const SHORTEST_OUTAGE: Duration = Duration::from_secs(3);
+const MIN_REPORTED_OUTAGE: Duration = Duration::from_secs(3);
 
 /// How long a node must go without failures before a refusal counts as a recovery.
-const QUIET_TIME: Duration = Duration::from_secs(60);
+const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
 /// Keeps a flapping node from flooding the log.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);

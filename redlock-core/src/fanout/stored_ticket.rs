@@ -26,8 +26,8 @@ pub(crate) struct StoredTicket {
     resources: ResourceSet,
     pub(crate) ticket: Ticket,
     /// How long to keep retrying a failed removal.
-    retry_for: Duration,
-    is_of_holder: bool,
+    removal_timeout: Duration,
+    is_for_holder: bool,
     state: Mutex<State>,
 }
 
@@ -49,16 +49,16 @@ impl StoredTicket {
             nodes: Arc::clone(nodes),
             resources: resources.clone(),
             ticket,
-            retry_for: ttl.get().min(LONGEST_REMOVAL),
-            is_of_holder: false,
+            removal_timeout: ttl.get().min(REMOVAL_TIMEOUT),
+            is_for_holder: false,
             state: Mutex::default(),
         }
     }
 
     /// Marks this as a holder's ticket, which claims each resource separately. Other clients may be
     /// trying the resources one after another, so they might never all be free at the same time.
-    pub(crate) fn of_holder(mut self) -> Self {
-        self.is_of_holder = true;
+    pub(crate) fn for_holder(mut self) -> Self {
+        self.is_for_holder = true;
         self
     }
 
@@ -71,21 +71,21 @@ impl StoredTicket {
         let node = &self.nodes[index];
         let is_acquire = matches!(request.operation, Operation::Acquire { .. });
         // A grant consumes the ticket, so a failed attempt has to put it back during cleanup.
-        let puts_back = request.operation == Operation::Release { notify: true }
+        let restores_ticket = request.operation == Operation::Release { notify: true }
             && !locked(&self.state).has_left;
-        if !(is_acquire || puts_back) || !node.info().supports(Capability::Queue) {
+        if !(is_acquire || restores_ticket) || !node.info().supports(Capability::Queue) {
             return node.call(&request).await;
         }
         request.ticket = Some(self.ticket);
         locked(&self.state).stored.remove(index);
-        let may_be_stored = scopeguard::guard((), |()| self.may_be_stored(index));
-        let reply = if self.is_of_holder {
+        let record_on_drop = scopeguard::guard((), |()| self.record_stored(index));
+        let reply = if self.is_for_holder {
             acquire_each(node, &request).await?
         } else {
             node.call(&request).await?
         };
         if is_acquire && matches!(reply.vote, Vote::Granted { .. }) {
-            scopeguard::ScopeGuard::into_inner(may_be_stored);
+            scopeguard::ScopeGuard::into_inner(record_on_drop);
         }
         Ok(reply)
     }
@@ -100,7 +100,7 @@ impl StoredTicket {
         self.remove_from(stored);
     }
 
-    fn may_be_stored(self: &Arc<Self>, index: usize) {
+    fn record_stored(self: &Arc<Self>, index: usize) {
         let mut state = locked(&self.state);
         if state.has_left {
             drop(state);
@@ -121,10 +121,14 @@ impl StoredTicket {
     async fn remove(self: Arc<Self>, index: usize) {
         let nodes = &self.nodes;
         let now = nodes.now();
-        let mut retry = ReleaseRetry::between(now, nodes.limit_clean_up(now.after(self.retry_for)));
+        let mut retry = ReleaseRetry::new(
+            now,
+            nodes.cap_cleanup_deadline(now.after(self.removal_timeout)),
+        );
         let leave = || nodes[index].leave_queue(&self.resources, self.ticket);
-        while let Err(error) = nodes.ask(index, Some(&self.resources), leave()).await
-            && let Some(next) = retry.answered(NodeResponse::Failed(error.failure()), nodes.now())
+        while let Err(error) = nodes.call_one(index, Some(&self.resources), leave()).await
+            && let Some(next) =
+                retry.on_response(NodeResponse::Failed(error.failure()), nodes.now())
         {
             nodes.runtime.sleep_until(next).await;
         }
@@ -150,4 +154,4 @@ async fn acquire_each(node: &dyn LockNode, request: &Request) -> Result<Reply, N
 
 /// The time limit for retrying a removal. A ticket that is left behind delays other processes by at
 /// most one reservation.
-const LONGEST_REMOVAL: Duration = Duration::from_secs(2);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);

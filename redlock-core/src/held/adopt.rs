@@ -18,7 +18,7 @@ pub(crate) async fn adopt(
 ) -> Result<Guard, Error> {
     let nodes = &locks.nodes;
     nodes.background.start()?;
-    if let Some(reason) = lease.earlier_loss() {
+    if let Some(reason) = lease.loss_reason() {
         // The previous holder is already releasing the remaining keys.
         return Err(Error::lost(lease.resources(), reason, None));
     }
@@ -29,8 +29,8 @@ pub(crate) async fn adopt(
     };
     let started = nodes.now();
     // Limit the validity to one TTL. A later expiry must have been measured with another clock.
-    let latest = started.after(settings.timing.validity(lease.ttl()));
-    let until = lease.valid_until().map(|until| until.min(latest));
+    let max_expiry = started.after(settings.timing.validity(lease.ttl()));
+    let until = lease.valid_until().map(|until| until.min(max_expiry));
     let held = HeldLock::resume(nodes.quorum, settings.timing, settings.ttl, started, until);
     let held = held.with_fence(lease.fence());
     let state = GuardState::new(locks, &Arc::new(id), held, settings, started);

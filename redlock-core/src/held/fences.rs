@@ -29,27 +29,27 @@ impl FenceCache {
     }
 
     /// Records a counter that a node has reported.
-    pub(crate) fn seen(&self, resource: &Resource, fence: Fence) {
-        self.change(resource, |known| {
+    pub(crate) fn record_seen(&self, resource: &Resource, fence: Fence) {
+        self.update(resource, |known| {
             known.highest_seen = known.highest_seen.max(fence)
         });
     }
 
     /// Records the fencing token of a lock that this process has acquired.
-    pub(crate) fn issued(&self, resource: &Resource, fence: Fence) {
-        self.change(resource, |known| {
+    pub(crate) fn record_issued(&self, resource: &Resource, fence: Fence) {
+        self.update(resource, |known| {
             known.last_issued = known.last_issued.max(fence)
         });
     }
 
-    fn change(&self, resource: &Resource, change: impl FnOnce(&mut KnownFence)) {
+    fn update(&self, resource: &Resource, update: impl FnOnce(&mut KnownFence)) {
         let mut fences = locked(&self.0);
         if fences.len() >= Self::MAX_RESOURCES && !fences.contains_key(resource) {
             // The cache is full. The next attempt on each evicted resource has no hint, and cannot
             // detect lost counters.
             fences.clear();
         }
-        change(fences.entry(resource.clone()).or_default());
+        update(fences.entry(resource.clone()).or_default());
     }
 }
 
@@ -61,19 +61,19 @@ mod tests {
     fn the_largest_fences_are_kept_for_a_limited_number_of_resources() {
         let resource = |number: usize| Resource::try_new(number.to_string()).unwrap();
         let fences = FenceCache::default();
-        fences.issued(&resource(0), Fence::new(7));
-        fences.issued(&resource(0), Fence::new(5));
-        fences.seen(&resource(0), Fence::new(9));
+        fences.record_issued(&resource(0), Fence::new(7));
+        fences.record_issued(&resource(0), Fence::new(5));
+        fences.record_seen(&resource(0), Fence::new(9));
         let known = fences.get(&resource(0));
         assert_eq!(
             (known.highest_seen, known.last_issued),
             (Fence::new(9), Fence::new(7))
         );
         for number in 1..FenceCache::MAX_RESOURCES {
-            fences.seen(&resource(number), Fence::new(1));
+            fences.record_seen(&resource(number), Fence::new(1));
         }
         assert_eq!(fences.get(&resource(0)).last_issued, Fence::new(7));
-        fences.seen(&resource(FenceCache::MAX_RESOURCES), Fence::new(1));
+        fences.record_seen(&resource(FenceCache::MAX_RESOURCES), Fence::new(1));
         assert_eq!(fences.get(&resource(0)).last_issued, Fence::default());
         assert_eq!(locked(&fences.0).len(), 1);
     }

@@ -10,7 +10,7 @@ pub struct NodeError {
     label: Arc<str>,
     failure: Failure,
     /// The timeout that elapsed, or the time remaining in the quarantine.
-    time: Option<Duration>,
+    duration: Option<Duration>,
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
@@ -25,7 +25,7 @@ impl NodeError {
         Self {
             label: label.into(),
             failure: Failure::new(kind, Delivery::Unknown),
-            time: None,
+            duration: None,
             source: None,
         }
     }
@@ -40,7 +40,7 @@ impl NodeError {
     #[must_use]
     pub fn timed_out(label: impl Into<Arc<str>>, timeout: Duration) -> Self {
         Self {
-            time: Some(timeout),
+            duration: Some(timeout),
             ..Self::new(label, FailureKind::TimedOut)
         }
     }
@@ -50,7 +50,7 @@ impl NodeError {
     #[must_use]
     pub fn quarantined(label: impl Into<Arc<str>>, remaining: Duration) -> Self {
         Self {
-            time: Some(remaining),
+            duration: Some(remaining),
             ..Self::new(label, FailureKind::Quarantined).with_delivery(Delivery::Refused)
         }
     }
@@ -95,7 +95,7 @@ impl NodeError {
     /// cause.
     pub const fn quarantine(&self) -> Option<Duration> {
         match self.failure.kind {
-            FailureKind::Quarantined => self.time,
+            FailureKind::Quarantined => self.duration,
             _ => None,
         }
     }
@@ -109,7 +109,7 @@ impl NodeError {
 impl fmt::Display for NodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.label, self.failure.kind)?;
-        match (self.time, self.failure.kind) {
+        match (self.duration, self.failure.kind) {
             (Some(remaining), FailureKind::Quarantined) => {
                 // Round up so that the quarantine is really over after the reported time.
                 let seconds = remaining.as_nanos().div_ceil(1_000_000_000);
@@ -118,8 +118,10 @@ impl fmt::Display for NodeError {
                     " for another {seconds} s: it restarted and may have lost locks"
                 )?;
             }
-            (Some(after), _) if after < Duration::from_millis(1) => write!(f, " after {after:?}")?,
-            (Some(after), _) => write!(f, " after {} ms", after.as_millis())?,
+            (Some(timeout), _) if timeout < Duration::from_millis(1) => {
+                write!(f, " after {timeout:?}")?
+            }
+            (Some(timeout), _) => write!(f, " after {} ms", timeout.as_millis())?,
             (None, _) => {}
         }
         if let Some(source) = &self.source {

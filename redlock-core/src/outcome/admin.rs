@@ -71,14 +71,14 @@ impl Reset {
 
     /// Returns `true` if the reset succeeded on every node.
     pub fn is_complete(&self) -> bool {
-        self.nodes.iter().all(|node| node.answer.is_ok())
+        self.nodes.iter().all(|node| node.response.is_ok())
     }
 
     /// Returns the number of nodes that deleted the lock.
     pub fn removed(&self) -> usize {
         self.nodes
             .iter()
-            .filter(|node| matches!(node.answer, Ok(Some(_))))
+            .filter(|node| matches!(node.response, Ok(Some(_))))
             .count()
     }
 }
@@ -94,7 +94,7 @@ impl fmt::Display for Reset {
         )?;
         let mut separator = ": ";
         for node in &self.nodes {
-            if let Ok(Some(token)) = &node.answer {
+            if let Ok(Some(token)) = &node.response {
                 write!(f, "{separator}{}", node.label)?;
                 if let Some(owner) = token.holder_name() {
                     write!(f, " (held by {owner})")?;

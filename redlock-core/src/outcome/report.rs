@@ -57,7 +57,7 @@ impl Report {
     ) -> Self {
         Self {
             action,
-            resources: resources.as_named(),
+            resources: resources.user_facing(),
             labels: Arc::clone(labels),
             responses,
             errors: Vec::new(),
@@ -102,14 +102,14 @@ impl Report {
         self.nodes.get_or_init(|| {
             let responses = self.responses.iter().enumerate();
             responses
-                .map(|(node, response)| self.response(node, response))
+                .map(|(node, response)| self.node_result(node, response))
                 .collect()
         })
     }
 
-    fn response(&self, node: usize, response: NodeResponse) -> NodeResult<NodeResponse> {
+    fn node_result(&self, node: usize, response: NodeResponse) -> NodeResult<NodeResponse> {
         let label = Arc::clone(&self.labels[node]);
-        let answer = match self.errors.iter().find(|(failed, _)| *failed == node) {
+        let result = match self.errors.iter().find(|(failed, _)| *failed == node) {
             Some((_, error)) => Err(error.clone()),
             // A call that did not return in time has no error of its own.
             None if response == NodeResponse::TIMED_OUT => {
@@ -117,7 +117,10 @@ impl Report {
             }
             None => Ok(response),
         };
-        NodeResult { label, answer }
+        NodeResult {
+            label,
+            response: result,
+        }
     }
 
     /// Returns the number of nodes that granted the request.
@@ -154,7 +157,7 @@ impl fmt::Debug for Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.write_answers(f)?;
+        self.write_responses(f)?;
         if let Action::Read = self.action {
             write!(
                 f,
@@ -170,7 +173,7 @@ impl Report {
     /// Writes the vote count, the quorum size and the responses from nodes that didn't grant the
     /// request. With a single node, only its response is shown. If the holder has a name, the name
     /// replaces the votes.
-    fn write_answers(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn write_responses(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut errors = self.nodes().iter().filter_map(NodeResult::error);
         if let Some(holder) = self.holder().filter(|holder| holder.name().is_some()) {
             write!(f, "held by {holder}")?;

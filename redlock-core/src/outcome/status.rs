@@ -23,7 +23,7 @@ pub struct Status {
 #[derive(Clone, Debug)]
 pub struct NodeResult<T> {
     pub(crate) label: Arc<str>,
-    pub(crate) answer: Result<T, NodeError>,
+    pub(crate) response: Result<T, NodeError>,
 }
 
 impl Status {
@@ -96,12 +96,12 @@ impl<T> NodeResult<T> {
     ///
     /// Returns the node's error if the request failed.
     pub const fn response(&self) -> Result<&T, &NodeError> {
-        self.answer.as_ref()
+        self.response.as_ref()
     }
 
     /// Returns the node's error, if the request failed.
     pub fn error(&self) -> Option<&NodeError> {
-        self.answer.as_ref().err()
+        self.response.as_ref().err()
     }
 }
 

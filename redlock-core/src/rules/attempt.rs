@@ -56,7 +56,7 @@ pub struct CleanupPlan {
     /// Nodes that haven't responded yet. The caller must wait for each response, then send a
     /// release if the node [may have the key](NodeResponse::may_have_key). A release sent any
     /// earlier could overtake the request that sets the key.
-    pub release_when_answered: NodeSet,
+    pub release_after_response: NodeSet,
 }
 
 impl Attempt {
@@ -86,43 +86,43 @@ impl Attempt {
     }
 
     /// Processes a node's response. `now` must be read after the response arrives.
-    pub fn answered(
+    pub fn on_response(
         &mut self,
         node: usize,
         response: NodeResponse,
         now: Moment,
     ) -> AttemptProgress {
-        let is_first_answer = match response {
+        let is_first_response = match response {
             NodeResponse::Pending => false,
             _ => self.pending.remove(node),
         };
         self.round.record(node, response, now);
         if let Fencing::On(Some(confirmation)) = &mut self.fencing
             && let NodeResponse::Vote(Vote::Granted { counter }) = response
-            && is_first_answer
+            && is_first_response
         {
-            confirmation.granted(node, counter);
+            confirmation.on_grant(node, counter);
         }
         self.progress(now)
     }
 
     /// Processes a node's response to a [`RaiseFence`](AttemptProgress::RaiseFence) request. `now`
     /// must be read after the response arrives.
-    pub fn fence_raised(
+    pub fn on_raise_response(
         &mut self,
         node: usize,
         response: NodeResponse,
         now: Moment,
     ) -> AttemptProgress {
         if let Fencing::On(Some(confirmation)) = &mut self.fencing {
-            confirmation.raise_answered(node, response);
+            confirmation.on_raise_response(node, response);
         }
         self.progress(now)
     }
 
     /// Stops waiting for responses and counts the outstanding requests as failed. This always
     /// decides the attempt.
-    pub fn timed_out(&mut self, now: Moment) -> AttemptProgress {
+    pub fn on_timeout(&mut self, now: Moment) -> AttemptProgress {
         self.round.close(now);
         if let Fencing::On(Some(confirmation)) = &mut self.fencing {
             confirmation.close();
@@ -135,7 +135,7 @@ impl Attempt {
     pub fn abort(&self) -> CleanupPlan {
         CleanupPlan {
             release_now: self.may_have_key(),
-            release_when_answered: self.pending,
+            release_after_response: self.pending,
         }
     }
 
@@ -160,10 +160,10 @@ impl Attempt {
     /// A node that has responded by `now` may have only just set its key, no matter how long ago
     /// the request was sent.
     pub fn expired_everywhere_at(&self, now: Moment) -> Moment {
-        let since_answer = now.after(self.timing.max_key_lifetime(self.ttl));
+        let since_response = now.after(self.timing.max_key_lifetime(self.ttl));
         self.timing
             .expired_everywhere_at(self.started, self.ttl)
-            .max(since_answer)
+            .max(since_response)
     }
 
     /// Returns the nodes that have responded and may have a key to release.

@@ -49,13 +49,13 @@ impl FenceConfirmation {
             failed: NodeSet::EMPTY,
         };
         for node in responses.granted().iter() {
-            confirmation.granted(node, counter(node));
+            confirmation.on_grant(node, counter(node));
         }
         Some(confirmation)
     }
 
     /// Records that a node granted the lock. `counter` is `None` if it does not support fencing.
-    pub(super) fn granted(&mut self, node: usize, counter: Option<Fence>) {
+    pub(super) fn on_grant(&mut self, node: usize, counter: Option<Fence>) {
         let nodes = match counter.map(|counter| counter.cmp(&self.fence)) {
             Some(Ordering::Less) => &mut self.below,
             Some(Ordering::Equal) => &mut self.confirmed,
@@ -74,7 +74,7 @@ impl FenceConfirmation {
     }
 
     /// Records a node's response to a raise request. Only its first response counts.
-    pub(super) fn raise_answered(&mut self, node: usize, response: NodeResponse) {
+    pub(super) fn on_raise_response(&mut self, node: usize, response: NodeResponse) {
         if !self.raise_pending.remove(node) {
             return;
         }

@@ -17,11 +17,11 @@ pub struct HeldLock {
     pub(super) valid_until: Moment,
     /// False for an adopted lease with an unknown expiry. `valid_until` is then only an estimate,
     /// so passing it does not prove that the lock is lost.
-    pub(super) is_end_known: bool,
+    pub(super) is_expiry_known: bool,
     /// True until the first extension of an adopted lease has succeeded.
     pub(super) is_adopting: bool,
     /// When the maximum hold time elapses. Extensions never move the validity past this point.
-    pub(super) max_hold_end: Moment,
+    pub(super) max_hold_deadline: Moment,
     pub(super) expired_everywhere_at: Moment,
     pub(super) nodes: HolderNodes,
     /// How many extensions have started.
@@ -82,14 +82,14 @@ pub struct Loss {
 impl HeldLock {
     /// Creates a lock that was requested at `started`. The caller records which nodes have its key.
     pub(super) fn new(quorum: Quorum, timing: Timing, ttl: Ttl, started: Moment) -> Self {
-        let max_hold_end = timing.max_hold_end(started);
+        let max_hold_deadline = timing.max_hold_deadline(started);
         Self {
             quorum,
             timing,
-            valid_until: timing.valid_until(started, ttl).min(max_hold_end),
-            is_end_known: true,
+            valid_until: timing.valid_until(started, ttl).min(max_hold_deadline),
+            is_expiry_known: true,
             is_adopting: false,
-            max_hold_end,
+            max_hold_deadline,
             expired_everywhere_at: timing.expired_everywhere_at(started, ttl),
             nodes: HolderNodes::default(),
             extensions: 0,
@@ -102,20 +102,22 @@ impl HeldLock {
     /// Rebuilds a lock from a lease so that [`extend`](Self::extend) can adopt it. Any node may
     /// have its key.
     ///
-    /// `until` is the lease's expiry time, or `None` if this process doesn't know it. In that case,
-    /// only the nodes can tell whether the lock is still held.
+    /// `expiry` is the lease's expiry time, or `None` if this process doesn't know it. In that
+    /// case, only the nodes can tell whether the lock is still held.
     #[must_use]
     pub fn resume(
         quorum: Quorum,
         timing: Timing,
         ttl: Ttl,
         now: Moment,
-        until: Option<Moment>,
+        expiry: Option<Moment>,
     ) -> Self {
         let mut lock = Self::new(quorum, timing, ttl, now);
         lock.nodes.possible = quorum.all();
-        lock.valid_until = until.unwrap_or(lock.valid_until).min(lock.max_hold_end);
-        lock.is_end_known = until.is_some();
+        lock.valid_until = expiry
+            .unwrap_or(lock.valid_until)
+            .min(lock.max_hold_deadline);
+        lock.is_expiry_known = expiry.is_some();
         lock.is_adopting = true;
         lock
     }
@@ -139,7 +141,7 @@ impl HeldLock {
     /// Returns `true` if the lock's validity already reaches its maximum hold time, so extending it
     /// would have no effect.
     pub fn is_at_max_hold(&self) -> bool {
-        self.valid_until == self.max_hold_end
+        self.valid_until == self.max_hold_deadline
     }
 
     /// Returns `true` if the lock is held at `now`.
@@ -195,7 +197,7 @@ impl HeldLock {
     ///
     /// While the lock is held, a late grant of the original acquire counts as an additional vote. A
     /// late grant never revives a lock that has ended.
-    pub fn late_response(&mut self, node: usize, response: NodeResponse) -> LateResponse {
+    pub fn on_late_response(&mut self, node: usize, response: NodeResponse) -> LateResponse {
         self.nodes.pending.remove(node);
         let was_restoring = self.nodes.restoring.remove(node);
         let may_have_key = response.may_have_key() || self.nodes.possible.contains(node);
@@ -218,8 +220,8 @@ impl HeldLock {
     /// ended. The caller must send the releases, but only *after* this call.
     ///
     /// [Pending](Self::pending) nodes are excluded, because a release must not overtake the request
-    /// that sets the key. When one of them responds, [`late_response`](Self::late_response) reports
-    /// whether it needs a release.
+    /// that sets the key. When one of them responds, [`on_late_response`](Self::on_late_response)
+    /// reports whether it needs a release.
     pub fn finish(&mut self) -> Option<NodeSet> {
         if self.end.is_some() {
             return None;
@@ -242,7 +244,7 @@ impl HeldLock {
 
     /// Records that a reset deleted the key on these nodes. The lock is lost if the remaining nodes
     /// cannot form a majority.
-    pub fn tokens_removed(&mut self, nodes: NodeSet) -> Option<Loss> {
+    pub fn on_reset(&mut self, nodes: NodeSet) -> Option<Loss> {
         if self.end.is_some() {
             return None;
         }

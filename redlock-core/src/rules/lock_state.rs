@@ -39,38 +39,43 @@ impl LockState {
     /// may actually be [`Free`](Self::Free), and a lock may be held for longer than `remaining`.
     #[must_use]
     #[doc(hidden)]
-    pub fn of(quorum: Quorum, answers: &[Option<KeyState>], age: Duration, drift: Drift) -> Self {
+    pub fn from_responses(
+        quorum: Quorum,
+        responses: &[Option<KeyState>],
+        age: Duration,
+        drift: Drift,
+    ) -> Self {
         let majority = quorum.majority();
         let mut free: usize = 0;
         let mut reserved: usize = 0;
-        let mut times_by_token = BTreeMap::<&Token, Vec<Option<Duration>>>::new();
-        for key in answers.iter().flatten() {
+        let mut ttls_by_token = BTreeMap::<&Token, Vec<Option<Duration>>>::new();
+        for key in responses.iter().flatten() {
             match key {
                 KeyState::Free => free = free.saturating_add(1),
                 KeyState::Reserved(_) => reserved = reserved.saturating_add(1),
                 KeyState::Held { token, remaining } => {
-                    times_by_token.entry(token).or_default().push(*remaining);
+                    ttls_by_token.entry(token).or_default().push(*remaining);
                 }
             }
         }
 
-        for (&token, times) in &mut times_by_token {
+        for (&token, ttls) in &mut ttls_by_token {
             // With the longest-lived keys first, the one that completes a majority (if any)
             // determines how long the lock is held. Unknown times sort last, so we never
             // overestimate.
-            times.sort_unstable_by(|one, other| other.cmp(one));
-            if let Some(remaining) = times.get(majority.saturating_sub(1)) {
-                let remaining = remaining.map(|time| drift.within(time).saturating_sub(age));
+            ttls.sort_unstable_by(|one, other| other.cmp(one));
+            if let Some(remaining) = ttls.get(majority.saturating_sub(1)) {
+                let remaining = remaining.map(|ttl| drift.lower_bound(ttl).saturating_sub(age));
                 return Self::Held {
                     token: token.clone(),
                     remaining,
                 };
             }
         }
-        let most_votes = times_by_token.values().map(Vec::len).max().unwrap_or(0);
-        let answered = answers.iter().flatten().count();
-        let missing = quorum.nodes().saturating_sub(answered);
-        if most_votes.saturating_add(missing) >= majority {
+        let max_votes = ttls_by_token.values().map(Vec::len).max().unwrap_or(0);
+        let responded = responses.iter().flatten().count();
+        let missing = quorum.nodes().saturating_sub(responded);
+        if max_votes.saturating_add(missing) >= majority {
             Self::Unknown
         } else if free >= majority {
             Self::Free
@@ -103,7 +108,7 @@ mod tests {
         Token::try_from_bytes(name.as_bytes()).unwrap()
     }
 
-    /// The answer of a node that has a key.
+    /// The response from a node that has a key.
     fn held_by(name: &str, remaining: impl Into<Option<Duration>>) -> Option<KeyState> {
         Some(KeyState::Held {
             token: token(name),
@@ -118,10 +123,10 @@ mod tests {
         }
     }
 
-    /// The state according to answers that have just arrived, with exact clocks.
-    fn state(answers: &[Option<KeyState>]) -> LockState {
+    /// The state according to responses that have just arrived, with exact clocks.
+    fn state(responses: &[Option<KeyState>]) -> LockState {
         let drift = Drift::new(0.0, Duration::ZERO).unwrap();
-        LockState::of(quorum(answers.len()), answers, Duration::ZERO, drift)
+        LockState::from_responses(quorum(responses.len()), responses, Duration::ZERO, drift)
     }
 
     #[test]
@@ -129,9 +134,9 @@ mod tests {
         let a = |millis| held_by("a", millis * MS);
         let b = || held_by("b", 5 * MS);
         let c = || held_by("c", 9 * MS);
-        let endless = || held_by("a", None);
+        let no_expiry = || held_by("a", None);
         let reserved = || Some(KeyState::Reserved(Ticket::after(0, 0, MS)));
-        for (answers, expected) in [
+        for (responses, expected) in [
             (vec![FREE], LockState::Free),
             (vec![None], LockState::Unknown),
             (vec![reserved()], LockState::Reserved),
@@ -151,21 +156,26 @@ mod tests {
             (vec![FREE, FREE, None], LockState::Free),
             (vec![FREE, None, None], LockState::Unknown),
             (vec![a(3), a(3), FREE, FREE], LockState::Split),
-            (vec![endless(), endless(), a(1)], lock_held_by("a", None)),
-            (vec![endless(), a(7), a(1)], lock_held_by("a", MS)),
+            (
+                vec![no_expiry(), no_expiry(), a(1)],
+                lock_held_by("a", None),
+            ),
+            (vec![no_expiry(), a(7), a(1)], lock_held_by("a", MS)),
         ] {
-            assert_eq!(state(&answers), expected, "{answers:?}");
+            assert_eq!(state(&responses), expected, "{responses:?}");
         }
     }
 
     #[test]
-    fn the_remaining_time_is_reduced_by_the_age_of_the_answers_and_the_drift() {
-        let answers = [held_by("a", 100_000 * MS), held_by("a", 200_000 * MS), None];
-        let state = |answers: &[_], drift| LockState::of(quorum(3), answers, 500 * MS, drift);
+    fn remaining_time_accounts_for_response_age_and_drift() {
+        let responses = [held_by("a", 100_000 * MS), held_by("a", 200_000 * MS), None];
+        let state = |responses: &[_], drift| {
+            LockState::from_responses(quorum(3), responses, 500 * MS, drift)
+        };
         let exact = Drift::new(0.0, Duration::ZERO).unwrap();
-        assert_eq!(state(&answers, exact), lock_held_by("a", 99_500 * MS));
+        assert_eq!(state(&responses, exact), lock_held_by("a", 99_500 * MS));
         assert_eq!(
-            state(&answers, Drift::default()),
+            state(&responses, Drift::default()),
             lock_held_by("a", 98_498 * MS)
         );
         let expiring = [
@@ -201,22 +211,22 @@ mod tests {
     }
 
     /// All sequences of `length` elements drawn from `items`, with repetition.
-    fn lists<T: Clone>(items: &[T], length: usize) -> Vec<Vec<T>> {
-        (0..length).fold(vec![Vec::new()], |lists, _| {
-            let extended = lists.iter().flat_map(|list| {
+    fn sequences<T: Clone>(items: &[T], length: usize) -> Vec<Vec<T>> {
+        (0..length).fold(vec![Vec::new()], |sequences, _| {
+            let extended = sequences.iter().flat_map(|sequence| {
                 items
                     .iter()
-                    .map(|item| [list.as_slice(), std::slice::from_ref(item)].concat())
+                    .map(|item| [sequence.as_slice(), std::slice::from_ref(item)].concat())
             });
             extended.collect()
         })
     }
 
-    /// Compares the result with the truth for every combination of answers of up to five nodes, and
-    /// every state that the other nodes could have.
+    /// Compares the result with the truth for every combination of responses from up to five nodes,
+    /// and every state that the other nodes could have.
     #[test]
-    fn the_state_is_correct_whatever_the_missing_answers_are() {
-        let possible_answers = [
+    fn state_is_correct_regardless_of_missing_responses() {
+        let possible_responses = [
             None,
             FREE,
             held_by("a", MS),
@@ -231,56 +241,59 @@ mod tests {
         ]
         .map(Option::unwrap);
         let mut checked = 0;
-        for answers in (1..=5).flat_map(|nodes| lists(&possible_answers, nodes)) {
-            let missing = answers.iter().filter(|answer| answer.is_none()).count();
-            let truths: Vec<_> = lists(&possible_keys, missing)
+        for responses in (1..=5).flat_map(|nodes| sequences(&possible_responses, nodes)) {
+            let missing = responses
+                .iter()
+                .filter(|response| response.is_none())
+                .count();
+            let truths: Vec<_> = sequences(&possible_keys, missing)
                 .into_iter()
                 .map(|keys| {
                     let mut keys = keys.into_iter();
-                    let complete = answers
+                    let complete = responses
                         .iter()
-                        .map(|answer| answer.clone().or_else(|| keys.next()).unwrap());
+                        .map(|response| response.clone().or_else(|| keys.next()).unwrap());
                     truth(&complete.collect::<Vec<_>>())
                 })
                 .collect();
-            match state(&answers) {
+            match state(&responses) {
                 LockState::Held { token, remaining } => {
                     let is_holder =
                         |(holder, _): &(Option<Token>, _)| *holder == Some(token.clone());
-                    assert!(truths.iter().all(is_holder), "{answers:?}");
+                    assert!(truths.iter().all(is_holder), "{responses:?}");
                     // A majority has the key until this time, and not any longer.
                     let remaining = remaining.unwrap();
-                    let has_majority_at = |time: Duration| {
-                        let has_key = |answer: &&Option<KeyState>| {
-                            matches!(answer, Some(KeyState::Held { token: holder, remaining })
-                                if *holder == token && remaining.unwrap() >= time)
+                    let has_majority_at = |elapsed: Duration| {
+                        let has_key = |response: &&Option<KeyState>| {
+                            matches!(response, Some(KeyState::Held { token: holder, remaining })
+                                if *holder == token && remaining.unwrap() >= elapsed)
                         };
-                        answers.iter().filter(has_key).count() * 2 > answers.len()
+                        responses.iter().filter(has_key).count() * 2 > responses.len()
                     };
                     let later = remaining + Duration::from_nanos(1);
                     assert!(
                         has_majority_at(remaining) && !has_majority_at(later),
-                        "{answers:?}"
+                        "{responses:?}"
                     );
                 }
                 LockState::Free => {
                     assert!(
                         truths.iter().all(|truth| *truth == (None, true)),
-                        "{answers:?}"
+                        "{responses:?}"
                     );
                 }
                 LockState::Reserved | LockState::Split => {
                     assert!(
                         truths.iter().all(|(holder, _)| holder.is_none()),
-                        "{answers:?}"
+                        "{responses:?}"
                     );
-                    assert!(truths.iter().any(|(_, is_free)| !is_free), "{answers:?}");
+                    assert!(truths.iter().any(|(_, is_free)| !is_free), "{responses:?}");
                 }
                 LockState::Unknown => {
                     let holder = &truths[0].0;
                     assert!(
                         truths.iter().any(|(other, _)| other != holder),
-                        "{answers:?}"
+                        "{responses:?}"
                     );
                 }
             }

@@ -21,7 +21,7 @@ impl Quorum {
     ///
     /// Returns a [`ConfigError`] if `nodes` is zero or exceeds [`MAX_NODES`](Self::MAX_NODES).
     #[doc(hidden)]
-    pub fn of(nodes: usize) -> Result<Self, ConfigError> {
+    pub fn new(nodes: usize) -> Result<Self, ConfigError> {
         match u8::try_from(nodes) {
             Ok(0) => Err(ConfigError::new("at least one node is required")),
             Ok(count) if nodes <= Self::MAX_NODES => Ok(Self { nodes: count }),
@@ -77,9 +77,9 @@ impl NodeSet {
     /// Removes a node, returning `true` if it was present.
     #[doc(hidden)]
     pub fn remove(&mut self, node: usize) -> bool {
-        let was_there = self.contains(node);
+        let was_present = self.contains(node);
         self.0 &= !bit(node);
-        was_there
+        was_present
     }
 
     /// Returns `true` if the set contains the node.
@@ -164,9 +164,9 @@ mod tests {
 
     #[test]
     fn between_1_and_64_nodes_are_possible() {
-        assert!(Quorum::of(1).is_ok() && Quorum::of(64).is_ok());
-        for given in [0, 65, 255, 256, 1000] {
-            assert!(Quorum::of(given).is_err(), "{given}");
+        assert!(Quorum::new(1).is_ok() && Quorum::new(64).is_ok());
+        for count in [0, 65, 255, 256, 1000] {
+            assert!(Quorum::new(count).is_err(), "{count}");
         }
     }
 

@@ -37,7 +37,7 @@ impl ReleaseOutcome {
     /// could still change it.
     #[must_use]
     #[doc(hidden)]
-    pub fn of(responses: &Responses) -> Option<Self> {
+    pub fn from_responses(responses: &Responses) -> Option<Self> {
         let quorum = responses.quorum();
         if responses.granted().len() >= quorum.majority() {
             Some(Self::Released)
@@ -59,7 +59,7 @@ impl ReleaseOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReleaseRetry {
     deadline: Moment,
-    pause: Duration,
+    delay: Duration,
 }
 
 impl ReleaseRetry {
@@ -69,32 +69,32 @@ impl ReleaseRetry {
     /// The delay starts at 50 ms, or less for a short-lived key, and doubles with each retry up to
     /// one second.
     #[must_use]
-    pub fn between(now: Moment, deadline: Moment) -> Self {
+    pub fn new(now: Moment, deadline: Moment) -> Self {
         let sixteenth = deadline.since(now).checked_div(16).unwrap_or_default();
         Self {
             deadline,
-            pause: FIRST_PAUSE.min(sixteenth),
+            delay: INITIAL_BACKOFF.min(sixteenth),
         }
     }
 
     /// Changes the deadline without resetting the backoff.
-    pub(crate) const fn until(self, deadline: Moment) -> Self {
+    pub(crate) const fn with_deadline(self, deadline: Moment) -> Self {
         Self { deadline, ..self }
     }
 
     /// Processes the response to a release and returns when to retry. Returns `None` if the node
     /// voted or the key would expire before the retry.
-    pub fn answered(&mut self, response: NodeResponse, now: Moment) -> Option<Moment> {
-        let next = now.after(self.pause);
-        self.pause = self.pause.saturating_mul(2).min(LONGEST_PAUSE);
-        let is_answered = matches!(response, NodeResponse::Vote(_));
-        let is_useful = next < self.deadline;
-        (is_useful && !is_answered).then_some(next)
+    pub fn on_response(&mut self, response: NodeResponse, now: Moment) -> Option<Moment> {
+        let next = now.after(self.delay);
+        self.delay = self.delay.saturating_mul(2).min(MAX_BACKOFF);
+        let has_voted = matches!(response, NodeResponse::Vote(_));
+        let is_before_deadline = next < self.deadline;
+        (is_before_deadline && !has_voted).then_some(next)
     }
 }
 
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -107,7 +107,7 @@ mod tests {
     fn a_majority_or_a_blocking_minority_determines_the_outcome() {
         use NodeResponse::Pending;
         use ReleaseOutcome::{Expired, Released, TakenByAnother, Unknown};
-        for (of, outcome) in [
+        for (per_node, outcome) in [
             ([GRANTED, GRANTED, Pending], Some(Released)),
             ([GRANTED, NOT_HELD, GRANTED], Some(Released)),
             ([GRANTED, NOT_HELD, Pending], None),
@@ -118,34 +118,38 @@ mod tests {
             ([NOT_SENT, NOT_SENT, NOT_SENT], Some(Unknown)),
             ([NOT_SENT, NOT_SENT, Pending], None),
         ] {
-            assert_eq!(ReleaseOutcome::of(&responses(&of)), outcome, "{of:?}");
+            assert_eq!(
+                ReleaseOutcome::from_responses(&responses(&per_node)),
+                outcome,
+                "{per_node:?}"
+            );
         }
     }
 
     #[test]
     fn any_vote_ends_the_retries() {
         for response in [GRANTED, NOT_HELD, HELD_BY_ANOTHER] {
-            let mut retry = ReleaseRetry::between(at(0), at(1000));
-            assert_eq!(retry.answered(response, at(0)), None);
+            let mut retry = ReleaseRetry::new(at(0), at(1000));
+            assert_eq!(retry.on_response(response, at(0)), None);
         }
     }
 
     #[test]
-    fn failed_requests_are_repeated_with_growing_pauses_until_the_key_has_expired() {
-        let mut retry = ReleaseRetry::between(at(0), at(4_000));
+    fn failed_release_is_retried_with_backoff_until_expiry() {
+        let mut retry = ReleaseRetry::new(at(0), at(4_000));
         let mut now = at(0);
-        let mut repeated = vec![];
-        while let Some(next) = retry.answered(FAILED, now) {
-            repeated.push(next);
-            assert!(next > now && repeated.len() < 10, "endless: {repeated:?}");
+        let mut retries = vec![];
+        while let Some(next) = retry.on_response(FAILED, now) {
+            retries.push(next);
+            assert!(next > now && retries.len() < 10, "endless: {retries:?}");
             now = next;
         }
-        assert_eq!(repeated, [50, 150, 350, 750, 1550, 2550, 3550].map(at));
+        assert_eq!(retries, [50, 150, 350, 750, 1550, 2550, 3550].map(at));
 
-        let mut too_late = ReleaseRetry::between(at(0), at(1_600));
-        assert_eq!(too_late.answered(FAILED, at(1_550)), None);
+        let mut too_late = ReleaseRetry::new(at(0), at(1_600));
+        assert_eq!(too_late.on_response(FAILED, at(1_550)), None);
 
-        let mut short_lived = ReleaseRetry::between(at(0), at(80));
-        assert_eq!(short_lived.answered(FAILED, at(0)), Some(at(5)));
+        let mut short_lived = ReleaseRetry::new(at(0), at(80));
+        assert_eq!(short_lived.on_response(FAILED, at(0)), Some(at(5)));
     }
 }

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use super::timing::{Timing, random_part};
+use super::timing::{Timing, random_fraction};
 use crate::types::{ConfigError, Moment, Ttl};
 
 /// Controls whether a held lock is renewed automatically, and how often.
@@ -68,7 +68,7 @@ impl Renewal {
                      increase the TTL"
                 )));
             }
-            RenewalInterval::Every(interval) => interval.max(SHORTEST_PAUSE),
+            RenewalInterval::Every(interval) => interval.max(MIN_DELAY),
         };
         Ok(Some(RenewalSchedule { interval }))
     }
@@ -81,10 +81,10 @@ pub struct RenewalSchedule {
 }
 
 impl RenewalSchedule {
-    /// Shortens the interval to `longest`, but by no more than half.
-    pub(crate) fn at_most(self, longest: Duration) -> Self {
+    /// Shortens the interval to `max`, but by no more than half.
+    pub(crate) fn with_max_interval(self, max: Duration) -> Self {
         Self {
-            interval: longest.clamp(divide(self.interval, 2), self.interval),
+            interval: max.clamp(divide(self.interval, 2), self.interval),
         }
     }
 
@@ -95,7 +95,7 @@ impl RenewalSchedule {
     /// locks acquired together aren't all renewed together.
     #[must_use]
     pub fn next(self, sent: Moment, random: u32) -> Moment {
-        let jitter = random_part(divide(self.interval, 10), random);
+        let jitter = random_fraction(divide(self.interval, 10), random);
         sent.after(self.interval).before(jitter)
     }
 
@@ -106,19 +106,19 @@ impl RenewalSchedule {
     /// flood nodes that reject requests immediately.
     #[must_use]
     pub fn retry_after_failure(self, now: Moment, random: u32) -> Moment {
-        let pause = divide(self.interval, 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
-        let jitter = random_part(divide(pause, 2), random);
-        now.after(pause).before(jitter)
+        let delay = divide(self.interval, 10).clamp(MIN_DELAY, MAX_RETRY_DELAY);
+        let jitter = random_fraction(divide(delay, 2), random);
+        now.after(delay).before(jitter)
     }
 }
 
-const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MIN_DELAY: Duration = Duration::from_millis(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Divides without the `/` operator, which this module's lints forbid. `by` is always a positive
-/// literal.
-fn divide(whole: Duration, by: u32) -> Duration {
-    whole.checked_div(by).unwrap_or_default()
+/// Divides without the `/` operator, which this module's lints forbid. `divisor` is always a
+/// positive literal.
+fn divide(duration: Duration, divisor: u32) -> Duration {
+    duration.checked_div(divisor).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -175,10 +175,10 @@ mod tests {
     }
 
     #[test]
-    fn the_pause_after_a_failure_is_between_a_millisecond_and_a_second() {
-        for (interval, pause) in [(MS, 1), (3_600_000 * MS, 1000)] {
+    fn retry_delay_is_between_a_millisecond_and_a_second() {
+        for (interval, delay) in [(MS, 1), (3_600_000 * MS, 1000)] {
             let schedule = RenewalSchedule { interval };
-            assert_eq!(schedule.retry_after_failure(at(0), 0), at(pause));
+            assert_eq!(schedule.retry_after_failure(at(0), 0), at(delay));
         }
     }
 }

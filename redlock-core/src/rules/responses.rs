@@ -136,31 +136,31 @@ impl Responses {
     /// A node that granted the request counts as free. Returns `None` if too few nodes reported an
     /// expiry.
     pub fn majority_free_in(&self) -> Option<Duration> {
-        let mut times: Vec<Duration> = self.iter().filter_map(free_in).collect();
-        times.sort_unstable();
+        let mut expiries: Vec<Duration> = self.iter().filter_map(free_in).collect();
+        expiries.sort_unstable();
         // The index of the last node that completes a majority.
-        times.get(self.quorum.nodes() / 2).copied()
+        expiries.get(self.quorum.nodes() / 2).copied()
     }
 
     /// Returns these responses with `age` subtracted from the remaining time of each key.
-    pub(crate) fn older_by(&self, age: Duration) -> Self {
-        let mut older = self.clone();
-        for (_, response) in &mut older.others {
+    pub(crate) fn aged_by(&self, age: Duration) -> Self {
+        let mut aged = self.clone();
+        for (_, response) in &mut aged.others {
             if let NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother {
-                remaining: Some(time),
+                remaining: Some(remaining),
                 ..
             })) = response
             {
-                *time = time.saturating_sub(age);
+                *remaining = remaining.saturating_sub(age);
             }
         }
-        older
+        aged
     }
 
     /// Returns `true` if a majority of nodes either voted or reported a condition that resolves on
     /// its own.
-    pub(crate) fn is_answered(&self) -> bool {
-        let answered = self.nodes_with(|response| match response {
+    pub(crate) fn quorum_responded(&self) -> bool {
+        let responded = self.nodes_with(|response| match response {
             NodeResponse::Vote(_) => true,
             NodeResponse::Failed(failure) => {
                 matches!(
@@ -170,7 +170,7 @@ impl Responses {
             }
             _ => false,
         });
-        answered.len() >= self.quorum.majority()
+        responded.len() >= self.quorum.majority()
     }
 
     /// Returns the nodes whose response satisfies `predicate`.
@@ -318,19 +318,19 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_and_a_quarantine_are_answers_and_other_failures_are_not() {
+    fn refusal_and_quarantine_count_as_responses_but_other_failures_do_not() {
         let quarantined = NodeResponse::Failed(Failure {
             kind: FailureKind::Quarantined,
             delivery: Delivery::Refused,
         });
-        assert!(responses(&[GRANTED, HELD_BY_ANOTHER, FAILED]).is_answered());
-        assert!(responses(&[quarantined, HELD_BY_ANOTHER, FAILED]).is_answered());
-        assert!(!responses(&[GRANTED, FAILED, NodeResponse::Pending]).is_answered());
+        assert!(responses(&[GRANTED, HELD_BY_ANOTHER, FAILED]).quorum_responded());
+        assert!(responses(&[quarantined, HELD_BY_ANOTHER, FAILED]).quorum_responded());
+        assert!(!responses(&[GRANTED, FAILED, NodeResponse::Pending]).quorum_responded());
     }
 
     #[test]
     fn a_majority_is_free_when_its_last_node_is_free() {
-        for (of, free_in) in [
+        for (per_node, free_in) in [
             (
                 &[held_for(30), held_for(10), held_for(20)][..],
                 Some(20 * MS),
@@ -341,15 +341,19 @@ mod tests {
             (&[HELD_BY_ANOTHER], None),
             (&[NodeResponse::Pending], None),
         ] {
-            assert_eq!(responses(of).majority_free_in(), free_in, "{of:?}");
+            assert_eq!(
+                responses(per_node).majority_free_in(),
+                free_in,
+                "{per_node:?}"
+            );
         }
     }
 
     #[test]
     fn keys_in_older_responses_expire_sooner() {
-        let older = responses(&[held_for(30), held_for(5), HELD_BY_ANOTHER]).older_by(10 * MS);
+        let aged = responses(&[held_for(30), held_for(5), HELD_BY_ANOTHER]).aged_by(10 * MS);
         assert_eq!(
-            older,
+            aged,
             responses(&[held_for(20), held_for(0), HELD_BY_ANOTHER])
         );
     }
@@ -387,11 +391,11 @@ mod tests {
     /// Tries every order of all possible responses of up to five nodes.
     #[test]
     fn a_round_is_decided_as_early_as_possible_and_never_changes_its_outcome() {
-        fn check(round: &Round, unanswered: usize) {
+        fn check(round: &Round, pending: usize) {
             let responses = &round.responses;
             let quorum = responses.quorum();
             let granted = responses.granted().len();
-            let is_possible = granted + unanswered >= quorum.majority();
+            let is_possible = granted + pending >= quorum.majority();
             match round.outcome() {
                 RoundOutcome::Undecided => {
                     assert!(
@@ -420,7 +424,7 @@ mod tests {
                     let mut next = round.clone();
                     next.record(node, response, at(0));
                     if round.outcome() == RoundOutcome::Undecided {
-                        check(&next, unanswered - 1);
+                        check(&next, pending - 1);
                     } else {
                         assert_eq!(next.outcome(), round.outcome());
                     }

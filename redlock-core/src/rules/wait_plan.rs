@@ -3,7 +3,7 @@ use std::time::Duration;
 use super::{
     quorum::{NodeSet, Quorum},
     responses::Responses,
-    timing::random_part,
+    timing::random_fraction,
 };
 use crate::types::{Fingerprint, Moment, NodeResponse, Notification, Refusal, Ticket, Vote};
 
@@ -66,7 +66,7 @@ pub enum BlockedBy {
 impl WaitPlan {
     /// Plans the wait after an attempt with these responses.
     #[must_use]
-    pub fn after(responses: &Responses, context: WaitContext) -> Self {
+    pub fn new(responses: &Responses, context: WaitContext) -> Self {
         let WaitContext {
             now,
             attempted_at,
@@ -79,14 +79,14 @@ impl WaitPlan {
         } = context;
         let expiry = responses
             .majority_free_in()
-            .map(|time| now.after(time).after(MILLISECOND));
+            .map(|remaining| now.after(remaining).after(TIMER_RESOLUTION));
         let check_at = now.after(CHECK_INTERVAL);
-        let (earliest, retry_at) = match BlockedBy::of(responses) {
+        let (earliest, retry_at) = match BlockedBy::from_responses(responses) {
             BlockedBy::Holder(holder) if context.subscribed && holder.notifies_waiters() => {
                 // During a throttle interval, the lock can pass to a dead waiter unnoticed.
                 let is_throttled = attempted_at < heard_at.after(Notification::THROTTLE_INTERVAL);
                 let check_at = if is_throttled {
-                    heard_at.after(LONGEST_SILENCE)
+                    heard_at.after(NOTIFICATION_TIMEOUT)
                 } else {
                     check_at
                 };
@@ -97,13 +97,13 @@ impl WaitPlan {
             }
             BlockedBy::SplitVote => {
                 let backoff = split_backoff(round_trip, split_votes, random);
-                let end = now.after(backoff).min(poll_at);
-                let end = expiry.map_or(end, |expiry| expiry.min(end));
+                let due = now.after(backoff).min(poll_at);
+                let due = expiry.map_or(due, |expiry| expiry.min(due));
                 // After repeated split votes, notifications must not shorten the backoff. Each
                 // attempt's cleanup sends notifications, so waiters would wake each other
                 // indefinitely.
-                let earliest = if split_votes > 1 { end } else { now };
-                (earliest, end)
+                let earliest = if split_votes > 1 { due } else { now };
+                (earliest, due)
             }
             BlockedBy::Outage => (poll_at, poll_at),
         };
@@ -125,7 +125,7 @@ impl WaitPlan {
     /// notifications keep arriving. Otherwise, it retries as soon as the lock appears available on
     /// a majority of nodes. After one round trip, a single node is enough, because the other nodes'
     /// notifications may have been lost.
-    pub fn notified(&mut self, node: usize, notification: Notification, now: Moment) {
+    pub fn on_notification(&mut self, node: usize, notification: Notification, now: Moment) {
         let WaitContext {
             ticket,
             round_trip,
@@ -135,7 +135,7 @@ impl WaitPlan {
         if let Some(next) = notification.next
             && ticket.is_none_or(|own| next < own)
         {
-            self.retry_at = now.after(LONGEST_SILENCE);
+            self.retry_at = now.after(NOTIFICATION_TIMEOUT);
             return;
         }
         self.available.insert(node);
@@ -144,7 +144,7 @@ impl WaitPlan {
             // The vote is no longer split, so any split-vote backoff can be skipped.
             self.earliest = self.earliest.min(now);
         }
-        let called_at = if is_majority {
+        let wake_at = if is_majority {
             now
         } else {
             now.after(round_trip)
@@ -155,14 +155,14 @@ impl WaitPlan {
         let jitter = if is_reserved {
             Duration::ZERO
         } else {
-            random_part(round_trip, random)
+            random_fraction(round_trip, random)
         };
-        self.latest = self.latest.min(called_at.after(jitter));
+        self.latest = self.latest.min(wake_at.after(jitter));
     }
 
     /// Records that the waiter has resubscribed. It may have missed a notification, so the next
     /// attempt is due immediately.
-    pub fn resubscribed(&mut self, now: Moment) {
+    pub fn on_resubscribe(&mut self, now: Moment) {
         self.latest = self.latest.min(now);
     }
 
@@ -181,7 +181,7 @@ impl WaitPlan {
 impl BlockedBy {
     /// Evaluates the responses to an attempt.
     #[must_use]
-    pub fn of(responses: &Responses) -> Self {
+    pub fn from_responses(responses: &Responses) -> Self {
         let quorum = responses.quorum();
         let has_majority = |holder: &Fingerprint| votes(responses, *holder) >= quorum.majority();
         match holders(responses).flatten().find(has_majority) {
@@ -212,7 +212,8 @@ impl BlockedBy {
     fn could_win(responses: &Responses, unknown: NodeSet) -> bool {
         let majority = responses.quorum().majority();
         let could_win = |holder| votes(responses, holder).saturating_add(unknown.len()) >= majority;
-        Self::of(responses) == Self::SplitVote && holders(responses).flatten().any(could_win)
+        Self::from_responses(responses) == Self::SplitVote
+            && holders(responses).flatten().any(could_win)
     }
 
     /// Returns `true` if the lock is held by a client that may not notify waiters when it releases.
@@ -237,10 +238,10 @@ impl BlockedBy {
 /// Returns a random backoff to use after a split vote. Its upper bound doubles with each
 /// consecutive split vote, so that one client soon gets ahead of the others.
 #[must_use]
-pub fn split_backoff(round_trip: Duration, split_votes_in_a_row: u32, random: u32) -> Duration {
-    let doublings = split_votes_in_a_row.saturating_sub(1).min(16);
-    let longest = round_trip.saturating_mul(4).saturating_mul(1 << doublings);
-    random_part(longest.clamp(SHORTEST_BACKOFF, LONGEST_BACKOFF), random)
+pub fn split_backoff(round_trip: Duration, split_votes: u32, random: u32) -> Duration {
+    let doublings = split_votes.saturating_sub(1).min(16);
+    let max_backoff = round_trip.saturating_mul(4).saturating_mul(1 << doublings);
+    random_fraction(max_backoff.clamp(MIN_BACKOFF, MAX_BACKOFF), random)
 }
 
 /// Yields the holder on each node that has another client's key, or `None` where the node doesn't
@@ -260,19 +261,19 @@ fn votes(responses: &Responses, holder: Fingerprint) -> usize {
 }
 
 /// The resolution of timers, and of the expiry times that nodes report.
-const MILLISECOND: Duration = Duration::from_millis(1);
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
 /// While the queue is moving, a notification arrives after every throttle interval. Going this long
 /// without one means that the lock either has a long-running holder or was reserved for a dead
 /// waiter, and it takes an attempt to find out which.
-const LONGEST_SILENCE: Duration = Notification::THROTTLE_INTERVAL.saturating_mul(2);
+const NOTIFICATION_TIMEOUT: Duration = Notification::THROTTLE_INTERVAL.saturating_mul(2);
 
 /// How often a subscribed waiter retries without a notification, since notifications can be lost
 /// silently. These attempts also refresh the queue's expiry and restore a lost ticket.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-const SHORTEST_BACKOFF: Duration = Duration::from_micros(500);
-const LONGEST_BACKOFF: Duration = Duration::from_millis(500);
+const MIN_BACKOFF: Duration = Duration::from_micros(500);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
 #[cfg(test)]
 mod tests;

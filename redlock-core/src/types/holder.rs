@@ -28,12 +28,12 @@ impl Holder {
             since: token.since(),
             held_for: None,
         };
-        holder.seen_at(now);
+        holder.update_held_for(now);
         holder
     }
 
     /// Records that the holder still has the lock at `now`.
-    pub(crate) fn seen_at(&mut self, now: SystemTime) {
+    pub(crate) fn update_held_for(&mut self, now: SystemTime) {
         self.held_for = self.since.and_then(|since| now.duration_since(since).ok());
     }
 
@@ -68,7 +68,7 @@ impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name().unwrap_or("an unnamed client"))?;
         match self.held_for {
-            Some(time) => write!(f, " for {}", Rounded(time)),
+            Some(held_for) => write!(f, " for {}", Rounded(held_for)),
             None => Ok(()),
         }
     }

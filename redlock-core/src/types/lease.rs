@@ -117,7 +117,7 @@ impl Lease {
     /// [grace period](crate::RedlockBuilder::grace), so no process may keep using the lock, even if
     /// the keys are still on the nodes.
     #[doc(hidden)]
-    pub const fn earlier_loss(&self) -> Option<LossReason> {
+    pub const fn loss_reason(&self) -> Option<LossReason> {
         self.lost
     }
 }
@@ -280,14 +280,14 @@ mod tests {
             (lease.validity(), lease.valid_until()),
             (900 * MS, Some(at(7000)))
         );
-        assert_eq!(lease.earlier_loss(), None);
+        assert_eq!(lease.loss_reason(), None);
 
         let lease = lease.into_lost(LossReason::QuorumLost);
         assert_eq!(
             (lease.validity(), lease.valid_until()),
             (Duration::ZERO, Some(at(7000)))
         );
-        assert_eq!(lease.earlier_loss(), Some(LossReason::QuorumLost));
+        assert_eq!(lease.loss_reason(), Some(LossReason::QuorumLost));
     }
 
     #[cfg(feature = "serde")]
@@ -311,7 +311,7 @@ mod tests {
         }
 
         #[test]
-        fn a_lease_can_be_serialized_without_its_end() {
+        fn serialized_lease_omits_expiry() {
             for token in [&b"abc"[..], &[0xff, 0x00]] {
                 let lease = lease(token)
                     .with_validity(1400 * MS, at(0))
@@ -342,18 +342,18 @@ mod tests {
             ] {
                 let json = to_json(&lease(b"t").into_lost(reason));
                 assert!(json.contains(&format!(r#""lost":"{text}""#)), "{json}");
-                assert_eq!(from_json(&json).earlier_loss(), Some(reason));
+                assert_eq!(from_json(&json).loss_reason(), Some(reason));
             }
         }
 
         #[test]
         fn optional_fields_can_be_missing() {
             let lease = from_json(r#"{"resource":"a","token":"t","ttl_ms":10}"#);
-            assert_eq!((lease.earlier_loss(), lease.fence()), (None, None));
+            assert_eq!((lease.loss_reason(), lease.fence()), (None, None));
         }
 
         #[test]
-        fn several_resources_are_a_list() {
+        fn multiple_resources_serialize_as_a_list() {
             let resources = ["b,c", "a"].map(|name| Resource::try_new(name).unwrap());
             let resources = ResourceSet::try_new(resources).unwrap();
             let lease = Lease::new(

@@ -87,14 +87,14 @@ impl Ticket {
     #[must_use]
     pub fn from_value(value: &[u8]) -> Option<Self> {
         let text = value.strip_prefix(RESERVATION_PREFIX.as_bytes())?;
-        Some(Self::of_reservation(&String::from_utf8_lossy(text)))
+        Some(Self::from_reservation(&String::from_utf8_lossy(text)))
     }
 
     /// Parses the ticket a lock is reserved for. An unrecognized format, which another version
     /// might write, yields a ticket that doesn't belong to any waiter.
     #[doc(hidden)]
     #[must_use]
-    pub fn of_reservation(text: &str) -> Self {
+    pub fn from_reservation(text: &str) -> Self {
         let unknown = Self::after(Self::MAX_NUMBER, 0, Duration::from_millis(100));
         text.parse().unwrap_or(unknown)
     }
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_rejected() {
+    fn malformed_tickets_are_rejected() {
         for text in [
             "",
             "-",
@@ -155,7 +155,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn texts_have_the_order_of_their_tickets(fields: [(u64, u8, u32, u16); 2]) {
+        fn string_order_matches_ticket_order(fields: [(u64, u8, u32, u16); 2]) {
             let [one, other] = fields.map(|(last, shift, id, millis)| {
                 Ticket::after(last >> (shift % 64), id, MS * millis.into())
             });

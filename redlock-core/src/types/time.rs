@@ -27,14 +27,14 @@ impl Moment {
 
     /// Adds a duration, saturating at the latest representable moment.
     #[must_use]
-    pub fn after(self, by: Duration) -> Self {
-        self.plus(nanos(by))
+    pub fn after(self, duration: Duration) -> Self {
+        self.plus(nanos(duration))
     }
 
     /// Subtracts a duration, saturating at the origin.
     #[must_use]
-    pub fn before(self, by: Duration) -> Self {
-        Self(self.0.saturating_sub(nanos(by)))
+    pub fn before(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub(nanos(duration)))
     }
 
     /// Returns the time elapsed from `earlier` to this moment, saturating at zero.
@@ -131,8 +131,8 @@ mod tests {
     #[test]
     fn a_ttl_is_between_a_millisecond_and_a_hundred_years() {
         assert!(Ttl::try_new(Ttl::MIN.get()).is_ok() && Ttl::try_new(Ttl::MAX.get()).is_ok());
-        for given in [Duration::ZERO, MS - NANOSECOND] {
-            assert!(Ttl::try_new(given).is_err(), "{given:?}");
+        for ttl in [Duration::ZERO, MS - NANOSECOND] {
+            assert!(Ttl::try_new(ttl).is_err(), "{ttl:?}");
         }
         let message = "the TTL must be at least 1ms, got 999µs";
         assert_eq!(
@@ -141,9 +141,9 @@ mod tests {
                 .to_string(),
             message
         );
-        let most = Ttl::MAX.get();
-        for given in [most + NANOSECOND, Duration::MAX] {
-            assert!(Ttl::try_new(given).is_err(), "{given:?}");
+        let max = Ttl::MAX.get();
+        for ttl in [max + NANOSECOND, Duration::MAX] {
+            assert!(Ttl::try_new(ttl).is_err(), "{ttl:?}");
         }
     }
 

@@ -20,7 +20,7 @@ const GRANTED: NodeResponse = NodeResponse::Vote(Vote::granted());
 
 impl World {
     pub(crate) fn start(&self, state: &mut State, i: usize) {
-        let quorum = Quorum::of(self.nodes).expect("at least one node");
+        let quorum = Quorum::new(self.nodes).expect("at least one node");
         let attempt = Attempt::start(quorum, self.ttl(), self.timing(), at(state.now));
         state.clients[i].attempts += 1;
         state.clients[i].phase = Phase::Acquiring(attempt);
@@ -29,7 +29,7 @@ impl World {
 
     pub(crate) fn time_out(&self, state: &mut State, i: usize) {
         if let Phase::Acquiring(attempt) = &mut state.clients[i].phase {
-            let progress = attempt.timed_out(at(state.now));
+            let progress = attempt.on_timeout(at(state.now));
             self.progress(state, i, progress);
         }
     }
@@ -38,9 +38,9 @@ impl World {
         if let Phase::Acquiring(attempt) = &state.clients[i].phase {
             let CleanupPlan {
                 release_now,
-                release_when_answered,
+                release_after_response,
             } = attempt.abort();
-            state.clean_up(i, Ended::Attempt(release_when_answered), release_now);
+            state.clean_up(i, Ended::Attempt(release_after_response), release_now);
         }
     }
 
@@ -98,15 +98,15 @@ impl World {
 
     pub(crate) fn extension_time_out(&self, state: &mut State, i: usize) {
         self.extension_step(state, i, |lock, running, now| {
-            lock.extension_timed_out(&mut running.extension, at(now))
+            lock.on_extension_timeout(&mut running.extension, at(now))
         });
     }
 
     /// The client receives an answer, or learns that a request has failed.
     pub(crate) fn answered(&self, state: &mut State, call: Call, response: NodeResponse) {
         if call.operation == Operation::Release {
-            let mut retry = ReleaseRetry::between(at(0), at(u8::MAX));
-            if retry.answered(response, at(state.now)).is_some() {
+            let mut retry = ReleaseRetry::new(at(0), at(u8::MAX));
+            if retry.on_response(response, at(state.now)).is_some() {
                 state.calls.push(call);
             }
             return;
@@ -118,11 +118,11 @@ impl World {
         if call.token == token(i, client.attempts) {
             match &mut client.phase {
                 Phase::Acquiring(attempt) => {
-                    let progress = attempt.answered(node, response, now);
+                    let progress = attempt.on_response(node, response, now);
                     return self.progress(state, i, progress);
                 }
                 Phase::Holding { lock, .. } if call.operation.sets_key() => {
-                    if lock.late_response(node, response) == LateResponse::Release {
+                    if lock.on_late_response(node, response) == LateResponse::Release {
                         state.send_releases(call.token, [node].into_iter().collect());
                     }
                     return;
@@ -132,7 +132,7 @@ impl World {
                     earlier: Some(earlier),
                     ..
                 } if call.operation == Operation::EarlierExtend => {
-                    if let Some(loss) = lock.extension_returned(earlier, node, response) {
+                    if let Some(loss) = lock.on_late_extension_response(earlier, node, response) {
                         self.lose(state, i, loss);
                     } else if let Some(restore) = lock.restore_key(earlier, now) {
                         self.send_restore(state, i, restore);
@@ -144,7 +144,8 @@ impl World {
                     extension: Some(running),
                     ..
                 } if running.is_decided => {
-                    let loss = lock.extension_returned(&mut running.extension, node, response);
+                    let loss =
+                        lock.on_late_extension_response(&mut running.extension, node, response);
                     if let Some(loss) = loss {
                         self.lose(state, i, loss);
                     } else {
@@ -157,7 +158,7 @@ impl World {
                         if response == GRANTED {
                             running.granted.insert(node);
                         }
-                        lock.extension_answered(&mut running.extension, node, response, at(now))
+                        lock.on_extension_response(&mut running.extension, node, response, at(now))
                     });
                 }
                 Phase::Idle | Phase::Crashed => {}
@@ -358,7 +359,7 @@ impl Cleanup {
                 pending.remove(node);
                 was_pending && response.may_have_key()
             }
-            Ended::Lock(lock) => lock.late_response(node, response) == LateResponse::Release,
+            Ended::Lock(lock) => lock.on_late_response(node, response) == LateResponse::Release,
         }
     }
 }

@@ -378,7 +378,9 @@ impl State {
                     Ended::Attempt(pending) => pending.contains(node).hash(&mut hasher),
                     Ended::Lock(lock) => {
                         let granted = Answer::Granted.into();
-                        lock.clone().late_response(node, granted).hash(&mut hasher);
+                        lock.clone()
+                            .on_late_response(node, granted)
+                            .hash(&mut hasher);
                     }
                 }
             }

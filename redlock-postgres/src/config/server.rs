@@ -28,7 +28,7 @@ impl PostgresConfig {
     /// unsupported security setting, such as `sslcrl`. The error message never includes the
     /// password.
     pub fn new(url: impl AsRef<str>) -> Result<Self, Error> {
-        let parameters = Parameters::read(url.as_ref(), |key| env::var_os(key))?;
+        let parameters = Parameters::parse(url.as_ref(), |key| env::var_os(key))?;
         let mut config = Self::with_server(ServerSettings::new(&parameters)?);
         if let Some(schema) = parameters.get("schema") {
             config = config.schema(schema);
@@ -72,9 +72,8 @@ impl PostgresConfig {
         if let Source::Server(server) = &mut self.source {
             set(server);
         } else {
-            let problem =
-                "cannot override a pool's certificates: configure them on the pool itself";
-            self.source = Source::Invalid(ConfigError::new(problem));
+            let reason = "cannot override a pool's certificates: configure them on the pool itself";
+            self.source = Source::Invalid(ConfigError::new(reason));
         }
         self
     }

@@ -10,7 +10,7 @@ use redlock_core::ConfigError;
 /// The source of a PEM-encoded certificate or key.
 #[derive(Clone)]
 pub(super) enum Pem {
-    Text(Vec<u8>),
+    Inline(Vec<u8>),
     File(PathBuf),
 }
 
@@ -18,7 +18,7 @@ impl Pem {
     /// Interprets a parameter as either a path or, as in SQLx, inline PEM.
     pub(super) fn new(value: &str) -> Self {
         match value.contains("-----BEGIN") {
-            true => Self::Text(value.into()),
+            true => Self::Inline(value.into()),
             false => Self::File(value.into()),
         }
     }
@@ -30,12 +30,12 @@ impl Pem {
     }
 
     #[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "only TLS needs it"))]
-    pub(super) fn read(&self, what: &str) -> Result<Vec<u8>, ConfigError> {
+    pub(super) fn read(&self, description: &str) -> Result<Vec<u8>, ConfigError> {
         match self {
-            Self::Text(text) => Ok(text.clone()),
+            Self::Inline(text) => Ok(text.clone()),
             Self::File(path) => fs::read(path).map_err(|error| {
                 let path = path.display();
-                ConfigError::new(format!("the {what} {path} cannot be read: {error}"))
+                ConfigError::new(format!("the {description} {path} cannot be read: {error}"))
             }),
         }
     }
@@ -57,11 +57,11 @@ impl PasswordFile {
     }
 
     /// Returns the password from the first line matching the host, port, database and user.
-    pub(super) fn find(&self, wanted: [&str; 4]) -> Option<String> {
+    pub(super) fn find(&self, target: [&str; 4]) -> Option<String> {
         let lines = self.0.lines().filter(|line| !line.starts_with('#'));
         lines.map(fields).find_map(|fields| {
-            let mut pairs = fields.iter().zip(wanted);
-            let is_match = pairs.all(|(field, wanted)| field == "*" || field == wanted);
+            let mut pairs = fields.iter().zip(target);
+            let is_match = pairs.all(|(field, target)| field == "*" || field == target);
             fields.into_iter().nth(4).filter(|_| is_match)
         })
     }
@@ -83,12 +83,12 @@ fn fields(line: &str) -> Vec<String> {
     fields
 }
 
-fn user_file(on_unix: &str, on_windows: &str) -> Option<PathBuf> {
+fn user_file(unix_path: &str, windows_path: &str) -> Option<PathBuf> {
     if cfg!(windows) {
-        let folder = PathBuf::from(env::var_os("APPDATA")?);
-        Some(folder.join("postgresql").join(on_windows))
+        let dir = PathBuf::from(env::var_os("APPDATA")?);
+        Some(dir.join("postgresql").join(windows_path))
     } else {
-        Some(env::home_dir()?.join(on_unix))
+        Some(env::home_dir()?.join(unix_path))
     }
 }
 

@@ -25,7 +25,7 @@ impl Endpoint {
         let addresses = config.get_hostaddrs().len();
         let ports = config.get_ports().len();
         let count = hosts.max(addresses);
-        let problem = if count == 0 {
+        let reason = if count == 0 {
             "no host: add one"
         } else if hosts != addresses && hosts.min(addresses) > 0 {
             "different numbers of `host` and `hostaddr`: give one address for each host"
@@ -41,7 +41,7 @@ impl Endpoint {
             return Ok((0..count).map(endpoint).collect());
         };
         Err(ConfigError::new(format!(
-            "the PostgreSQL settings have {problem}"
+            "the PostgreSQL settings have {reason}"
         )))
     }
 
@@ -52,7 +52,7 @@ impl Endpoint {
             // TLS needs a name, even if it is not verified.
             (_, Some(ip_address)) => ip_address.to_string(),
             #[cfg(unix)]
-            (Some(Host::Unix(folder)), None) => folder.display().to_string(),
+            (Some(Host::Unix(dir)), None) => dir.display().to_string(),
             _ => default_host().to_owned(),
         };
         let ports = all.get_ports();
@@ -92,11 +92,11 @@ fn find_password(file: &PasswordFile, config: &Config, host: &str, port: u16) ->
 /// Returns the host to use if the URL omits one. libpq's default is set at compile time, and Linux
 /// distributions override it.
 fn default_host() -> &'static str {
-    const OF_DISTRIBUTIONS: &str = "/var/run/postgresql";
+    const DISTRO_SOCKET_DIR: &str = "/var/run/postgresql";
     if !cfg!(unix) {
         "localhost"
-    } else if Path::new(OF_DISTRIBUTIONS).is_dir() {
-        OF_DISTRIBUTIONS
+    } else if Path::new(DISTRO_SOCKET_DIR).is_dir() {
+        DISTRO_SOCKET_DIR
     } else {
         "/tmp"
     }

@@ -9,7 +9,7 @@ use tokio_postgres::{
 };
 
 use super::{
-    Server,
+    TokioConnector,
     files::{PasswordFile, Pem},
     hosts::Endpoint,
     url::{Parameters, invalid},
@@ -47,19 +47,19 @@ pub(super) enum TlsMode {
 }
 
 impl ServerSettings {
-    pub(crate) fn connector(&self) -> Result<Server, ConfigError> {
+    pub(crate) fn connector(&self) -> Result<TokioConnector, ConfigError> {
         let is_required = self.tls.mode >= TlsMode::Require;
         let is_direct = self.config.get_ssl_negotiation() == SslNegotiation::Direct;
-        let problem = if self.needs_tls && !is_required {
+        let reason = if self.needs_tls && !is_required {
             "certificates were given, but TLS is not required: add sslmode=verify-full"
         } else if is_direct && !is_required {
             "sslnegotiation=direct requires TLS: add sslmode=verify-full"
         } else if is_required && !cfg!(feature = "tls") {
             "this sslmode requires the `postgres-tls-aws-lc` or `postgres-tls-ring` feature"
         } else {
-            return Server::new(Endpoint::all(&self.config, &self.passwords)?, &self.tls);
+            return TokioConnector::new(Endpoint::all(&self.config, &self.passwords)?, &self.tls);
         };
-        Err(ConfigError::new(problem))
+        Err(ConfigError::new(reason))
     }
 
     pub(crate) fn connect_timeout(&self) -> Option<Duration> {
@@ -67,13 +67,13 @@ impl ServerSettings {
     }
 
     pub(crate) fn set_root_certificates(&mut self, pem: Vec<u8>) {
-        self.tls.roots = Some(Pem::Text(pem));
+        self.tls.roots = Some(Pem::Inline(pem));
         self.needs_tls = true;
     }
 
     pub(crate) fn set_client_certificate(&mut self, chain: Vec<u8>, key: Vec<u8>) {
-        self.tls.certificate = Some(Pem::Text(chain));
-        self.tls.key = Some(Pem::Text(key));
+        self.tls.certificate = Some(Pem::Inline(chain));
+        self.tls.key = Some(Pem::Inline(key));
         self.needs_tls = true;
     }
 
@@ -84,13 +84,17 @@ impl ServerSettings {
             config.host("");
         }
         if parameters.get("keepalives_idle").is_none() {
-            config.keepalives_idle(KEEPALIVE_TIME);
+            config.keepalives_idle(KEEPALIVE_IDLE);
         }
         let passwords = PasswordFile::read(parameters.get("passfile"));
-        Ok(Self::with(config, TlsSettings::new(parameters)?, passwords))
+        Ok(Self::from_parts(
+            config,
+            TlsSettings::new(parameters)?,
+            passwords,
+        ))
     }
 
-    fn with(mut config: Config, tls: TlsSettings, passwords: PasswordFile) -> Self {
+    fn from_parts(mut config: Config, tls: TlsSettings, passwords: PasswordFile) -> Self {
         if config.get_application_name().is_none() {
             config.application_name(APPLICATION_NAME);
         }
@@ -109,7 +113,7 @@ impl ServerSettings {
 impl From<Config> for ServerSettings {
     fn from(mut config: Config) -> Self {
         if config.get_keepalives_idle() == Config::new().get_keepalives_idle() {
-            config.keepalives_idle(KEEPALIVE_TIME);
+            config.keepalives_idle(KEEPALIVE_IDLE);
         }
         let mode = match config.get_ssl_mode() {
             SslMode::Disable => TlsMode::Disable,
@@ -120,7 +124,7 @@ impl From<Config> for ServerSettings {
             mode,
             ..TlsSettings::default()
         };
-        Self::with(config, tls, PasswordFile::default())
+        Self::from_parts(config, tls, PasswordFile::default())
     }
 }
 
@@ -147,8 +151,8 @@ impl TlsSettings {
             }
         };
         let pem = |name, default| {
-            let given = parameters.get(name).map(Pem::new);
-            given.or_else(|| Pem::default_file(default))
+            let explicit = parameters.get(name).map(Pem::new);
+            explicit.or_else(|| Pem::default_file(default))
         };
         let roots = pem("sslrootcert", "root.crt").filter(|_| !trusts_system);
         if mode != TlsMode::Disable && roots.is_some() && Pem::default_file("root.crl").is_some() {
@@ -166,7 +170,7 @@ impl TlsSettings {
 }
 
 /// The idle time before keepalive probes start. They keep firewalls from dropping the connection.
-const KEEPALIVE_TIME: Duration = Duration::from_secs(15);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
@@ -174,7 +178,7 @@ mod tests {
     use super::*;
 
     fn endpoints(url: &str) -> Result<Vec<Endpoint>, ConfigError> {
-        let settings = ServerSettings::new(&Parameters::read(url, |_| None)?)?;
+        let settings = ServerSettings::new(&Parameters::parse(url, |_| None)?)?;
         Endpoint::all(&settings.config, &settings.passwords)
     }
 

@@ -15,10 +15,10 @@ use super::describe;
 pub(crate) struct Parameters(BTreeMap<&'static str, String>);
 
 impl Parameters {
-    /// Parses a URL, using `variable` to look up omitted parameters in the environment.
-    pub(crate) fn read(
+    /// Parses a URL, using `env_var` to look up omitted parameters in the environment.
+    pub(crate) fn parse(
         url: &str,
-        variable: impl Fn(&str) -> Option<OsString>,
+        env_var: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, ConfigError> {
         let mut parameters = Self(BTreeMap::new());
         let rest = url.strip_prefix("postgres://");
@@ -31,9 +31,9 @@ impl Parameters {
                 "the credentials are ambiguous: encode `@` as %40, `/` as %2F and `?` as %3F",
             ));
         }
-        parameters.read_address(address)?;
-        parameters.read_query(query)?;
-        parameters.read_environment(variable)?;
+        parameters.parse_address(address)?;
+        parameters.parse_query(query)?;
+        parameters.read_environment(env_var)?;
         // Keep an empty `sslmode` so that it's rejected. A templating mistake must not disable TLS.
         let is_set = |name: &&str, value: &mut String| !value.is_empty() || *name == "sslmode";
         parameters.0.retain(is_set);
@@ -61,11 +61,12 @@ impl Parameters {
     }
 
     /// Parses `user:password@host:port,host:port/database`, where every part is optional.
-    fn read_address(&mut self, address: &str) -> Result<(), ConfigError> {
+    fn parse_address(&mut self, address: &str) -> Result<(), ConfigError> {
         let (authority, database) = address.split_once('/').unwrap_or((address, ""));
-        let (login, servers) = authority.split_once('@').unwrap_or(("", authority));
-        let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        let servers: Result<(Vec<_>, Vec<_>), _> = servers.split(',').map(host_and_port).collect();
+        let (credentials, servers) = authority.split_once('@').unwrap_or(("", authority));
+        let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+        let servers: Result<(Vec<_>, Vec<_>), _> =
+            servers.split(',').map(split_host_port).collect();
         let (hosts, ports) = servers?;
         for (name, value) in [
             ("user", user),
@@ -81,18 +82,18 @@ impl Parameters {
         Ok(())
     }
 
-    fn read_query(&mut self, query: &str) -> Result<(), ConfigError> {
+    fn parse_query(&mut self, query: &str) -> Result<(), ConfigError> {
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let pair = pair.split_once('=');
             let (name, value) = pair.ok_or_else(|| invalid("a parameter has no `=`"))?;
             let name = decode(name)?;
             let (name, value) = match (name.as_str(), value) {
                 ("ssl", "true") | ("requiressl", "1") => ("sslmode", "require"),
-                (name, value) => (standard_name(name), value),
+                (name, value) => (canonical_name(name), value),
             };
-            if let Some((name, _)) = known().find(|(known, _)| *known == name) {
+            if let Some((name, _)) = known_params().find(|(known, _)| *known == name) {
                 self.0.insert(name, decode_value(name, value)?);
-            } else if !TUNING.contains(&name) {
+            } else if !IGNORED_PARAMS.contains(&name) {
                 // Don't echo the name if it could be the tail of an unescaped password.
                 return Err(match query.contains("password=") || query.contains('@') {
                     true => invalid("it has an unknown parameter"),
@@ -105,25 +106,25 @@ impl Parameters {
 
     fn read_environment(
         &mut self,
-        variable: impl Fn(&str) -> Option<OsString>,
+        env_var: impl Fn(&str) -> Option<OsString>,
     ) -> Result<(), ConfigError> {
-        for (name, key) in known() {
+        for (name, key) in known_params() {
             if key.is_empty() || self.0.contains_key(name) {
                 continue;
             }
-            if let Some(value) = variable(key) {
-                let not_text = |_| ConfigError::new(format!("the variable {key} is not UTF-8"));
-                self.0.insert(name, value.into_string().map_err(not_text)?);
+            if let Some(value) = env_var(key) {
+                let not_utf8 = |_| ConfigError::new(format!("the variable {key} is not UTF-8"));
+                self.0.insert(name, value.into_string().map_err(not_utf8)?);
             }
         }
-        if variable("PGREQUIRESSL").is_some_and(|value| value == "1") {
+        if env_var("PGREQUIRESSL").is_some_and(|value| value == "1") {
             self.0.entry("sslmode").or_insert("require".to_owned());
         }
         Ok(())
     }
 
     fn reject_unsupported(&self) -> Result<(), ConfigError> {
-        for (name, key, harmless) in UNSUPPORTED {
+        for (name, key, harmless) in UNSUPPORTED_PARAMS {
             if self
                 .get(name)
                 .is_some_and(|value| !harmless.contains(&value))
@@ -151,7 +152,7 @@ fn has_stray_at_sign(address: &str, query: &str) -> bool {
     }
 }
 
-fn host_and_port(server: &str) -> Result<(&str, &str), ConfigError> {
+fn split_host_port(server: &str) -> Result<(&str, &str), ConfigError> {
     let Some(bracketed) = server.strip_prefix('[') else {
         return Ok(server.split_once(':').unwrap_or((server, "")));
     };
@@ -161,7 +162,7 @@ fn host_and_port(server: &str) -> Result<(&str, &str), ConfigError> {
 }
 
 /// Normalizes the aliases that SQLx and libpq accept.
-fn standard_name(name: &str) -> &str {
+fn canonical_name(name: &str) -> &str {
     match name {
         "ssl-mode" => "sslmode",
         "ssl-root-cert" | "ssl-ca" => "sslrootcert",
@@ -193,8 +194,8 @@ fn decode(text: &str) -> Result<String, ConfigError> {
 }
 
 /// Returns every parameter that has an effect, paired with its environment variable (or `""`).
-fn known() -> impl Iterator<Item = (&'static str, &'static str)> {
-    let unsupported = UNSUPPORTED.iter().map(|&(name, key, _)| (name, key));
+fn known_params() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let unsupported = UNSUPPORTED_PARAMS.iter().map(|&(name, key, _)| (name, key));
     CLIENT_PARAMS
         .iter()
         .chain(NODE_PARAMS)
@@ -236,7 +237,7 @@ const NODE_PARAMS: &[(&str, &str)] = &[
 ];
 
 /// Parameters that can request unsupported security features, along with their harmless values.
-const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
+const UNSUPPORTED_PARAMS: &[(&str, &str, &[&str])] = &[
     ("service", "PGSERVICE", &[]),
     ("require_auth", "PGREQUIREAUTH", &[]),
     ("requirepeer", "PGREQUIREPEER", &[]),
@@ -258,7 +259,7 @@ const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
 ];
 
 /// Tuning parameters for libpq, SQLx and Prisma, which we ignore.
-const TUNING: &[&str] = &[
+const IGNORED_PARAMS: &[&str] = &[
     "client_encoding",
     "fallback_application_name",
     "gssdelegation",
@@ -279,15 +280,15 @@ mod tests {
 
     use super::*;
 
-    fn read(url: &str, variables: &[(&str, &str)]) -> Result<Parameters, ConfigError> {
-        let variable = |key: &str| Some(variables.iter().find(|pair| pair.0 == key)?.1.into());
-        Parameters::read(url, variable)
+    fn parse(url: &str, variables: &[(&str, &str)]) -> Result<Parameters, ConfigError> {
+        let env_var = |key: &str| Some(variables.iter().find(|pair| pair.0 == key)?.1.into());
+        Parameters::parse(url, env_var)
     }
 
     #[test]
     fn all_parts_of_a_url_are_decoded() {
         let url = "postgresql://u:a%3F'%5Cb@h:7,[::1]/db?table=t&user=me@server&ssl-mode=allow";
-        let parameters = read(url, &[]).unwrap();
+        let parameters = parse(url, &[]).unwrap();
         assert_eq!(parameters.get("table"), Some("t"));
         assert_eq!(parameters.get("sslmode"), Some("allow"));
         let config = parameters.client_config().unwrap();
@@ -300,18 +301,18 @@ mod tests {
 
     #[test]
     fn variables_fill_in_only_what_the_url_leaves_out() {
-        let parameters = read("postgres://a", &[("PGHOST", "b"), ("PGPORT", "7")]).unwrap();
+        let parameters = parse("postgres://a", &[("PGHOST", "b"), ("PGPORT", "7")]).unwrap();
         assert_eq!(parameters.get("host"), Some("a"));
         assert_eq!(parameters.get("port"), Some("7"));
     }
 
     #[test]
     fn unsupported_security_is_an_error() {
-        for (name, key, _) in UNSUPPORTED {
-            assert!(read(&format!("postgres://h?{name}=require"), &[]).is_err());
-            assert!(read("postgres://h", &[(key, "require")]).is_err());
+        for (name, key, _) in UNSUPPORTED_PARAMS {
+            assert!(parse(&format!("postgres://h?{name}=require"), &[]).is_err());
+            assert!(parse("postgres://h", &[(key, "require")]).is_err());
         }
-        assert!(read("postgres://h?gssencmode=disable", &[]).is_ok());
+        assert!(parse("postgres://h?gssencmode=disable", &[]).is_ok());
     }
 
     #[test]
@@ -330,7 +331,7 @@ mod tests {
             "postgres://u:secret@h:port",
             "postgres://u:secret@h?unknown=1",
         ] {
-            let config = read(url, &[]).and_then(|parameters| parameters.client_config());
+            let config = parse(url, &[]).and_then(|parameters| parameters.client_config());
             let error = config.expect_err(url).to_string();
             assert!(!error.contains("secret"), "{error}");
         }

@@ -21,19 +21,19 @@ pub(super) struct Backoff {
 #[derive(Clone, Copy)]
 pub(super) struct Schedule {
     /// The number of failures since the last success that triggers backoff.
-    pub(super) failures: usize,
+    pub(super) failure_threshold: usize,
     /// The delays in seconds. The last one repeats indefinitely.
-    pub(super) pauses: &'static [u64],
+    pub(super) delays: &'static [u64],
 }
 
 impl Schedule {
-    fn pause(self, number: usize) -> Duration {
-        let seconds = self.pauses.get(number).or(self.pauses.last());
+    fn delay(self, index: usize) -> Duration {
+        let seconds = self.delays.get(index).or(self.delays.last());
         Duration::from_secs(seconds.copied().unwrap_or_default())
     }
 
-    fn longest_pause(self) -> Duration {
-        self.pause(usize::MAX)
+    fn max_delay(self) -> Duration {
+        self.delay(usize::MAX)
     }
 }
 
@@ -41,16 +41,16 @@ impl Schedule {
 struct State {
     /// The number of failures since the last success.
     failures: usize,
-    pause: Option<Pause>,
+    delay: Option<Delay>,
 }
 
-struct Pause {
+struct Delay {
     /// The error returned for throttled attempts.
     error: NodeError,
     /// The index of this delay in the schedule.
-    number: usize,
+    index: usize,
     /// `None` if the next attempt may start immediately.
-    end: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 impl Backoff {
@@ -62,31 +62,31 @@ impl Backoff {
     /// Allows an attempt to start, or returns the error that triggered the backoff.
     pub(super) fn admit(&self) -> Result<()> {
         let mut state = locked(&self.state);
-        let Some(pause) = &mut state.pause else {
+        let Some(delay) = &mut state.delay else {
             return Ok(());
         };
         let now = Instant::now();
-        match pause.end {
-            Some(end) if now < end => return Err(pause.error.clone()),
+        match delay.retry_at {
+            Some(retry_at) if now < retry_at => return Err(delay.error.clone()),
             // The failures are too old to say anything about the server.
-            Some(end) if now > end + self.schedule.longest_pause() => {
+            Some(retry_at) if now > retry_at + self.schedule.max_delay() => {
                 *state = State::default();
                 return Ok(());
             }
-            Some(_) => pause.number += 1,
+            Some(_) => delay.index += 1,
             None => {}
         }
-        pause.end = Some(now + self.schedule.pause(pause.number));
+        delay.retry_at = Some(now + self.schedule.delay(delay.index));
         Ok(())
     }
 
-    /// Returns `true` if a delay expired after `time` and the next attempt hasn't started yet.
-    pub(super) fn has_pause_ended_since(&self, time: Instant) -> bool {
-        let end = locked(&self.state)
-            .pause
+    /// Returns `true` if a delay expired after `since` and the next attempt hasn't started yet.
+    pub(super) fn has_delay_expired_since(&self, since: Instant) -> bool {
+        let retry_at = locked(&self.state)
+            .delay
             .as_ref()
-            .and_then(|pause| pause.end);
-        end.is_some_and(|end| time < end && end <= Instant::now())
+            .and_then(|delay| delay.retry_at);
+        retry_at.is_some_and(|retry_at| since < retry_at && retry_at <= Instant::now())
     }
 
     /// Returns `true` if any attempt has failed since the last success.
@@ -98,20 +98,20 @@ impl Backoff {
     pub(super) fn record_failure(&self, started: Instant, error: NodeError) {
         let mut state = locked(&self.state);
         state.failures += 1;
-        if state.failures >= self.schedule.failures {
-            state.pause.get_or_insert(Pause {
+        if state.failures >= self.schedule.failure_threshold {
+            state.delay.get_or_insert(Delay {
                 error,
-                number: 0,
-                end: Some(started + self.schedule.pause(0)),
+                index: 0,
+                retry_at: Some(started + self.schedule.delay(0)),
             });
         }
     }
 
     /// Records an attempt that was harmless but doesn't prove that the server has recovered. The
     /// next attempt may start immediately.
-    pub(super) fn record_harmless(&self) {
-        if let Some(pause) = &mut locked(&self.state).pause {
-            pause.end = None;
+    pub(super) fn record_inconclusive(&self) {
+        if let Some(delay) = &mut locked(&self.state).delay {
+            delay.retry_at = None;
         }
     }
 

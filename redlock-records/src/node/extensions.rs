@@ -22,7 +22,7 @@ use super::Caller;
 /// * It is the token's most recent request. Otherwise, a caller could overtake a release and rely
 ///   on a lock that is about to be freed.
 #[derive(Default)]
-pub(super) struct Extensions(Mutex<HashMap<Token, Arc<Extension>>>);
+pub(super) struct PendingExtensions(Mutex<HashMap<Token, Arc<Extension>>>);
 
 /// A pending extension and the callers waiting for its response.
 pub(super) struct Extension {
@@ -30,12 +30,12 @@ pub(super) struct Extension {
     callers: Mutex<Vec<Caller<Reply>>>,
 }
 
-impl Extensions {
+impl PendingExtensions {
     /// Adds a caller to an identical pending extension. If there is none, returns a new extension
     /// that the caller must enqueue.
     pub(super) fn join(&self, request: &Request, caller: Caller<Reply>) -> Option<Arc<Extension>> {
-        let mut open = locked(&self.0);
-        if let Some(latest) = open.get(&request.token)
+        let mut pending = locked(&self.0);
+        if let Some(latest) = pending.get(&request.token)
             && latest.request == *request
         {
             locked(&latest.callers).push(caller);
@@ -45,7 +45,7 @@ impl Extensions {
             request: request.clone(),
             callers: Mutex::new(vec![caller]),
         });
-        open.insert(request.token.clone(), Arc::clone(&new));
+        pending.insert(request.token.clone(), Arc::clone(&new));
         Some(new)
     }
 
@@ -57,13 +57,13 @@ impl Extensions {
 
     /// Takes the callers of an extension that is about to start. Later callers get a new extension.
     pub(super) fn begin(&self, extension: &Arc<Extension>) -> Vec<Caller<Reply>> {
-        let mut open = locked(&self.0);
+        let mut pending = locked(&self.0);
         let token = &extension.request.token;
-        if open
+        if pending
             .get(token)
             .is_some_and(|latest| Arc::ptr_eq(latest, extension))
         {
-            open.remove(token);
+            pending.remove(token);
         }
         mem::take(&mut locked(&extension.callers))
     }

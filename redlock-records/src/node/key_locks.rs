@@ -14,53 +14,56 @@ use redlock_core::{Resource, locked};
 
 /// Maps each resource with pending requests to the completion of the most recent one.
 #[derive(Clone, Default)]
-pub(super) struct Turns(Arc<Mutex<HashMap<Resource, End>>>);
+pub(super) struct KeyLocks(Arc<Mutex<HashMap<Resource, Completion>>>);
 
-/// Resolves when a [`Turn`] is dropped.
-type End = Shared<Receiver<()>>;
+/// Resolves when a [`KeyGuard`] is dropped.
+type Completion = Shared<Receiver<()>>;
 
 /// A request's place in line for its resources. Dropping it lets the next requests start.
-pub(super) struct Turn {
-    turns: Turns,
+pub(super) struct KeyGuard {
+    key_locks: KeyLocks,
     names: Vec<Resource>,
-    earlier: Vec<End>,
-    end: End,
+    predecessors: Vec<Completion>,
+    completion: Completion,
     _running: Sender<()>,
 }
 
-impl Turns {
+impl KeyLocks {
     /// Queues behind all earlier requests for these resources. All the queues are joined
     /// atomically, so two requests can't deadlock.
-    pub(super) fn take(&self, names: &[Resource]) -> Turn {
-        let (running, end) = oneshot::channel();
-        let end = end.shared();
+    pub(super) fn enqueue(&self, names: &[Resource]) -> KeyGuard {
+        let (running, completion) = oneshot::channel();
+        let completion = completion.shared();
         let mut latest = locked(&self.0);
-        let earlier = names
+        let predecessors = names
             .iter()
-            .filter_map(|name| latest.insert(name.clone(), end.clone()));
-        Turn {
-            turns: self.clone(),
+            .filter_map(|name| latest.insert(name.clone(), completion.clone()));
+        KeyGuard {
+            key_locks: self.clone(),
             names: names.to_vec(),
-            earlier: earlier.collect(),
-            end,
+            predecessors: predecessors.collect(),
+            completion,
             _running: running,
         }
     }
 }
 
-impl Turn {
+impl KeyGuard {
     /// Waits for earlier requests to finish. Even a cancelled request must do this, because each
     /// request only waits for its immediate predecessors.
     pub(super) async fn wait(&mut self) {
-        join_all(self.earlier.drain(..)).await;
+        join_all(self.predecessors.drain(..)).await;
     }
 }
 
-impl Drop for Turn {
+impl Drop for KeyGuard {
     fn drop(&mut self) {
-        let mut latest = locked(&self.turns.0);
+        let mut latest = locked(&self.key_locks.0);
         for name in &self.names {
-            if latest.get(name).is_some_and(|end| end.ptr_eq(&self.end)) {
+            if latest
+                .get(name)
+                .is_some_and(|completion| completion.ptr_eq(&self.completion))
+            {
                 latest.remove(name);
             }
         }

@@ -37,7 +37,7 @@ impl Clock {
     /// seconds, and waiters would spin through it because they retry as soon as the remaining time
     /// elapses.
     pub(super) fn remaining(self, until: StoreTime) -> Option<Duration> {
-        let certain = until.since(self.now).saturating_sub(self.tolerance);
-        (!certain.is_zero() || self.tolerance.is_zero()).then_some(certain)
+        let guaranteed = until.since(self.now).saturating_sub(self.tolerance);
+        (!guaranteed.is_zero() || self.tolerance.is_zero()).then_some(guaranteed)
     }
 }

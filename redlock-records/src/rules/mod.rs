@@ -47,7 +47,9 @@ pub fn execute(states: &mut [State], request: &Request, clock: Clock) -> Result<
         (Operation::RaiseFence(fence), [state]) => raise_fence(state, token, fence, clock).into(),
         (Operation::Extend { ttl }, states) => extend(states, token, ttl, clock).into(),
         (Operation::Release { notify: false }, states) => release(states, token, clock).into(),
-        (Operation::Release { notify: true }, states) => hand_over(states, request, clock).into(),
+        (Operation::Release { notify: true }, states) => {
+            release_and_hand_off(states, request, clock).into()
+        }
         _ => return Err(UNSUPPORTED),
     })
 }
@@ -99,7 +101,8 @@ fn acquire_fenced(
     clock: Clock,
 ) -> Result<Reply, Rejection> {
     if state.is_free_for(request.ticket) {
-        let last = raised(state.lock.counter, fence, DAY, clock.now).max(counter_at(clock.now));
+        let last =
+            raised_counter(state.lock.counter, fence, DAY, clock.now).max(counter_at(clock.now));
         if last == Fence::MAX {
             return Err(COUNTER_EXHAUSTED);
         }
@@ -113,17 +116,17 @@ fn acquire_fenced(
 }
 
 fn raise_fence(state: &mut State, token: &Token, fence: Fence, clock: Clock) -> Vote {
-    if let Some(refusal) = unless_all_held(slice::from_ref(state), token, clock) {
+    if let Some(refusal) = refusal_unless_held(slice::from_ref(state), token, clock) {
         return refusal;
     }
-    let counter = raised(state.lock.counter, fence, 3 * DAY, clock.now);
+    let counter = raised_counter(state.lock.counter, fence, 3 * DAY, clock.now);
     state.lock.counter = Some(counter);
     Vote::granted().with_fence(counter)
 }
 
 /// Extends all of the resources or none of them. A hold is never shortened.
 fn extend(states: &mut [State], token: &Token, ttl: Ttl, clock: Clock) -> Vote {
-    if let Some(refusal) = unless_all_held(states, token, clock) {
+    if let Some(refusal) = refusal_unless_held(states, token, clock) {
         return refusal;
     }
     for hold in states
@@ -137,7 +140,7 @@ fn extend(states: &mut [State], token: &Token, ttl: Ttl, clock: Clock) -> Vote {
 
 /// Frees the resources that this token holds. Granted if it held all of them.
 fn release(states: &mut [State], token: &Token, clock: Clock) -> Vote {
-    let refusal = unless_all_held(states, token, clock);
+    let refusal = refusal_unless_held(states, token, clock);
     for state in states {
         state.lock.hold.take_if(|hold| hold.value == *token);
     }
@@ -146,8 +149,8 @@ fn release(states: &mut [State], token: &Token, clock: Clock) -> Vote {
 
 /// Like [`release`], but also enqueues the request's ticket and reserves each freed resource for
 /// the first ticket in its queue.
-fn hand_over(states: &mut [State], request: &Request, clock: Clock) -> Vote {
-    let refusal = unless_all_held(states, &request.token, clock);
+fn release_and_hand_off(states: &mut [State], request: &Request, clock: Clock) -> Vote {
+    let refusal = refusal_unless_held(states, &request.token, clock);
     for state in states {
         if let Some(ticket) = request.ticket {
             state.join(ticket, clock.now);
@@ -158,24 +161,24 @@ fn hand_over(states: &mut [State], request: &Request, clock: Clock) -> Vote {
             .take_if(|hold| hold.value == request.token)
             .is_some()
         {
-            state.pass_on(clock.now);
+            state.reserve_for_next(clock.now);
         }
     }
     refusal.unwrap_or(Vote::granted())
 }
 
 /// Returns a refusal unless the token holds every resource, identifying the other holder if any.
-fn unless_all_held(states: &[State], token: &Token, clock: Clock) -> Option<Vote> {
-    let by_another = states
+fn refusal_unless_held(states: &[State], token: &Token, clock: Clock) -> Option<Vote> {
+    let held_by_another = states
         .iter()
         .find_map(|state| state.refusal(token, None, clock));
     let is_missing = states.iter().any(|state| state.lock.hold.is_none());
-    by_another.or(is_missing.then_some(Vote::not_held()))
+    held_by_another.or(is_missing.then_some(Vote::not_held()))
 }
 
 /// Returns the larger of `counter` and `fence`, ignoring a `fence` that is more than `limit` ahead
 /// of the clock.
-fn raised(counter: Option<Fence>, fence: Fence, limit: Duration, now: StoreTime) -> Fence {
+fn raised_counter(counter: Option<Fence>, fence: Fence, limit: Duration, now: StoreTime) -> Fence {
     let counter = counter.unwrap_or(counter_at(now));
     let is_plausible = fence <= counter_at(now.after(limit));
     if is_plausible {

@@ -31,7 +31,7 @@ impl Queue {
 
     /// Returns this queue with the difference between `old` and `new` applied to it.
     #[must_use]
-    pub fn with_change(&self, old: &Self, new: &Self) -> Self {
+    pub fn with_diff(&self, old: &Self, new: &Self) -> Self {
         let removed = &old.tickets - &new.tickets;
         let added = &new.tickets - &old.tickets;
         Self::new(

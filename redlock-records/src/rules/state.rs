@@ -84,7 +84,7 @@ impl State {
     pub fn leave(&mut self, ticket: Ticket, now: StoreTime) {
         self.queue.remove(ticket);
         if self.reserved_for() == Some(ticket) {
-            self.pass_on(now);
+            self.reserve_for_next(now);
         }
     }
 
@@ -134,7 +134,7 @@ impl State {
     }
 
     /// Reserves an unheld resource for the first ticket in the queue, if any.
-    pub(super) fn pass_on(&mut self, now: StoreTime) {
+    pub(super) fn reserve_for_next(&mut self, now: StoreTime) {
         let reserve = |next: Ticket| Expiring::new(next, now.after(next.reservation()));
         self.lock.reservation = self.queue.pop().map(reserve);
     }

@@ -8,7 +8,7 @@ use super::*;
 /// A time in 2001, in microseconds.
 const START: u64 = 1_000_000_000_000_000;
 const SECOND: u64 = 1_000_000;
-const A_DAY: u64 = 24 * 3600 * SECOND;
+const DAY_MICROS: u64 = 24 * 3600 * SECOND;
 
 /// Executes a request for the given token, at an offset in microseconds from [`START`].
 fn send(
@@ -71,7 +71,12 @@ fn a_counter_follows_the_clock_with_each_new_holder() {
 #[test]
 fn a_larger_fence_raises_the_counter_unless_it_is_implausible() {
     let state = &mut State::default();
-    for (fence, expected) in [(100, 101), (50, 102), (A_DAY + 1, 103), (A_DAY, A_DAY + 1)] {
+    for (fence, expected) in [
+        (100, 101),
+        (50, 102),
+        (DAY_MICROS + 1, 103),
+        (DAY_MICROS, DAY_MICROS + 1),
+    ] {
         assert_eq!(
             counter(state, "a", START + fence, 0),
             Some(START + expected)
@@ -86,9 +91,9 @@ fn only_the_holder_raises_the_counter_and_never_lowers_it() {
     counter(state, "a", 0, 0);
     assert_eq!(raise(state, "a", START + 7, 0), granted_with(START + 7));
     assert_eq!(raise(state, "a", START + 3, 0), granted_with(START + 7));
-    let of_another = raise(state, "b", START + 9, 0);
+    let non_holder_vote = raise(state, "b", START + 9, 0);
     assert!(matches!(
-        of_another,
+        non_holder_vote,
         Vote::Refused(Refusal::HeldByAnother { .. })
     ));
     assert_eq!(raise(state, "a", 0, 0), granted_with(START + 7));

@@ -19,7 +19,7 @@ use super::*;
 use crate::fixtures::{RELEASE, TTL, Table, acquire, closed, extend, request};
 
 #[test]
-fn locks_have_one_holder_and_growing_tokens() {
+fn locks_are_exclusive_and_fencing_tokens_increase() {
     let mut grants = 0;
     for seed in 0..SEEDS {
         let history = run(seed, None);
@@ -54,15 +54,15 @@ enum Violation {
 }
 
 fn run(seed: u64, flaw: Option<Flaw>) -> History {
-    let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let table = Rc::new(RefCell::new(Table::default()));
     let history = Rc::new(RefCell::new(History::default()));
     let network = Network::default();
     let mut clients = LocalPool::new();
-    for number in 0..random.random_range(2..=4) {
+    for number in 0..rng.random_range(2..=4) {
         let client = Client {
             number,
-            random: Xoshiro256PlusPlus::from_rng(&mut random),
+            rng: Xoshiro256PlusPlus::from_rng(&mut rng),
             connection: Connection {
                 network: Arc::clone(&network),
                 flaw,
@@ -78,10 +78,10 @@ fn run(seed: u64, flaw: Option<Flaw>) -> History {
         let mut table = table.borrow_mut();
         let mut network = network.lock().unwrap();
         // Prefer new messages, so that some stay in flight while other clients finish a lock.
-        let mut position = || random.random_range(0..network.len());
+        let mut position = || rng.random_range(0..network.len());
         let index = position().max(position()).max(position());
-        match random.random_range(0..100) {
-            0..2 => table.advance(TTL.mul_f64(random.random_range(0.0..1.2))),
+        match rng.random_range(0..100) {
+            0..2 => table.advance(TTL.mul_f64(rng.random_range(0.0..1.2))),
             2..12 if flaw == Some(Flaw::SweepDeletesCounters) => {
                 let is_held = |data: &[u8]| data.windows(5).any(|field| field == b"held,");
                 table.records.retain(|_, record| is_held(&record.data));
@@ -98,7 +98,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> History {
             }
             _ => (network.remove(index).execute)(&mut table),
         }
-        table.advance(Duration::from_micros(random.random_range(0..3)));
+        table.advance(Duration::from_micros(rng.random_range(0..3)));
     }
     history.take()
 }
@@ -115,7 +115,13 @@ struct History {
 
 impl History {
     /// Records that a client holds these resources from now until this time.
-    fn holds(&mut self, client: u32, resources: &ResourceSet, now: StoreTime, until: StoreTime) {
+    fn record_hold(
+        &mut self,
+        client: u32,
+        resources: &ResourceSet,
+        now: StoreTime,
+        until: StoreTime,
+    ) {
         for name in resources {
             let last = self.holders.insert(name.clone(), (client, until));
             if last.is_some_and(|(other, until)| other != client && now <= until) {
@@ -124,7 +130,7 @@ impl History {
         }
     }
 
-    fn has_token(&mut self, name: &Resource, token: Fence) {
+    fn record_token(&mut self, name: &Resource, token: Fence) {
         if self.last_tokens.insert(name.clone(), token) >= Some(token) {
             self.violation.get_or_insert(Violation::SmallerToken);
         }
@@ -134,7 +140,7 @@ impl History {
 /// Locks, extends and releases as the core would, and trusts a grant for its TTL.
 struct Client {
     number: u32,
-    random: Xoshiro256PlusPlus,
+    rng: Xoshiro256PlusPlus,
     connection: Connection,
     /// Only for its clock.
     table: Rc<RefCell<Table>>,
@@ -144,37 +150,37 @@ struct Client {
 impl Client {
     async fn run(mut self) {
         for round in 0.. {
-            let names = *["a", "a", "a", "b", "ab"].choose(&mut self.random).unwrap();
+            let names = *["a", "a", "a", "b", "ab"].choose(&mut self.rng).unwrap();
             let token = format!("{}/{round}", self.number);
-            let is_fenced = names.len() == 1 && self.random.random_bool(0.8);
+            let is_fenced = names.len() == 1 && self.rng.random_bool(0.8);
             let mut attempt = request(names, &token, acquire(is_fenced.then(Fence::default)));
             let ticket = Ticket::after(round / 4, self.number, Duration::from_micros(1));
-            attempt.ticket = self.random.random_bool(0.1).then_some(ticket);
+            attempt.ticket = self.rng.random_bool(0.1).then_some(ticket);
 
             let mut vote = self.hold(&attempt).await;
             if let Some(Vote::Granted { counter, .. }) = vote {
                 let mut history = self.history.borrow_mut();
                 history.grants += 1;
                 if let Some(counter) = counter {
-                    history.has_token(attempt.resource(), counter);
+                    history.record_token(attempt.resource(), counter);
                 }
             }
             if let Some(Vote::Refused(_)) = vote {
                 continue;
             }
-            while matches!(vote, Some(Vote::Granted { .. })) && self.random.random_bool(0.4) {
+            while matches!(vote, Some(Vote::Granted { .. })) && self.rng.random_bool(0.4) {
                 vote = self.hold(&request(names, &token, extend())).await;
             }
             // A client that crashes releases nothing, and its work may last until its lock ends.
-            if self.random.random_bool(0.97) {
-                let is_of_another = |_: &_, (client, _): &mut (u32, _)| *client != self.number;
-                self.history.borrow_mut().holders.retain(is_of_another);
+            if self.rng.random_bool(0.97) {
+                let is_other_client = |_: &_, (client, _): &mut (u32, _)| *client != self.number;
+                self.history.borrow_mut().holders.retain(is_other_client);
                 self.call(&request(names, &token, RELEASE)).await;
             }
         }
     }
 
-    /// Sends an acquire or an extension. Returns `None` after an error, or if the answer is too
+    /// Sends an acquire or an extension. Returns `None` after an error, or if the reply is too
     /// late.
     async fn hold(&mut self, request: &Request) -> Option<Vote> {
         let until = self.table.borrow().now.after(TTL);
@@ -186,7 +192,7 @@ impl Client {
         if let Vote::Granted { .. } = vote {
             self.history
                 .borrow_mut()
-                .holds(self.number, &request.resources, now, until);
+                .record_hold(self.number, &request.resources, now, until);
         }
         Some(vote)
     }

@@ -12,8 +12,8 @@ use super::{Address, ClientError, Command, Connection, Value};
 ///
 /// Returns a [`ClientError`] if the server doesn't respond or isn't part of a cluster.
 pub async fn cluster_masters(connection: &impl Connection) -> Result<Vec<Address>, ClientError> {
-    let answer = connection.send(&slots_command()).await?;
-    Ok(masters(answer)?.into_keys().collect())
+    let reply = connection.send(&slots_command()).await?;
+    Ok(parse_masters(reply)?.into_keys().collect())
 }
 
 /// Builds the command that queries the cluster's slot map.
@@ -22,33 +22,33 @@ pub(crate) fn slots_command() -> Command<'static> {
 }
 
 /// Parses the reply to [`slots_command`], mapping each master to one of its hash slots.
-pub(crate) fn masters(answer: Value) -> Result<BTreeMap<Address, u16>, ClientError> {
-    let ranges = answer
+pub(crate) fn parse_masters(reply: Value) -> Result<BTreeMap<Address, u16>, ClientError> {
+    let ranges = reply
         .into_array()
-        .ok_or_else(ClientError::unexpected_answer)?;
-    let masters: Option<_> = ranges.into_iter().map(master).collect();
-    masters.ok_or_else(ClientError::unexpected_answer)
+        .ok_or_else(ClientError::unexpected_reply)?;
+    let masters: Option<_> = ranges.into_iter().map(parse_master).collect();
+    masters.ok_or_else(ClientError::unexpected_reply)
 }
 
 /// Appends a hash tag that places `name` in `slot`. The name must not contain braces.
-pub(crate) fn in_hash_slot(name: &str, slot: u16) -> String {
-    let tag = String::from_iter(tag_of_slot(slot).map(char::from));
+pub(crate) fn with_slot_tag(name: &str, slot: u16) -> String {
+    let tag = String::from_iter(slot_tag(slot).map(char::from));
     format!("{name}{{{tag}}}")
 }
 
 /// Returns the hash slot for `key`.
 pub(crate) fn hash_slot(key: &str) -> u16 {
-    crc16(hash_tag(key).unwrap_or(key).as_bytes()) % SLOTS
+    crc16(hash_tag(key).unwrap_or(key).as_bytes()) % SLOT_COUNT
 }
 
 /// Extracts the master and the first hash slot from a `CLUSTER SLOTS` entry:
 /// `[first slot, last slot, master, replicas...]`.
-fn master(range: Value) -> Option<(Address, u16)> {
+fn parse_master(range: Value) -> Option<(Address, u16)> {
     let mut range = range.into_array()?.into_iter();
     let Value::Int(slot) = range.next()? else {
         return None;
     };
-    let slot = u16::try_from(slot).ok().filter(|slot| *slot < SLOTS)?;
+    let slot = u16::try_from(slot).ok().filter(|slot| *slot < SLOT_COUNT)?;
     let mut master = range.nth(1)?.into_array()?.into_iter();
     let host = match master.next()? {
         Value::Nil => String::new(),
@@ -63,15 +63,15 @@ fn master(range: Value) -> Option<(Address, u16)> {
 
 /// Returns four characters in the range `@` to `O` that hash to `slot`. A test verifies that every
 /// slot has such a tag.
-fn tag_of_slot(slot: u16) -> [u8; 4] {
+fn slot_tag(slot: u16) -> [u8; 4] {
     // Use a lookup table. Searching would cost milliseconds per command, and untrusted lock names
     // can trigger this path.
     static TAGS: LazyLock<Vec<[u8; 4]>> = LazyLock::new(|| {
-        let mut tags = vec![[0; 4]; SLOTS.into()];
+        let mut tags = vec![[0; 4]; SLOT_COUNT.into()];
         // In reverse, so that each hash slot ends up with its smallest tag.
         for [high, low] in (0..=u16::MAX).rev().map(u16::to_be_bytes) {
             let tag = [high >> 4, high & 15, low >> 4, low & 15].map(|nibble| b'@' | nibble);
-            tags[usize::from(crc16(&tag) % SLOTS)] = tag;
+            tags[usize::from(crc16(&tag) % SLOT_COUNT)] = tag;
         }
         tags
     });
@@ -94,7 +94,7 @@ fn crc16(bytes: &[u8]) -> u16 {
     crc
 }
 
-const SLOTS: u16 = 16_384;
+const SLOT_COUNT: u16 = 16_384;
 
 #[cfg(test)]
 mod tests {
@@ -105,15 +105,15 @@ mod tests {
         // The expected values match `CLUSTER KEYSLOT`.
         assert_eq!(hash_slot("123456789"), 12_739);
         assert_eq!(hash_slot("{user1000}.following"), hash_slot("user1000"));
-        assert_eq!(hash_slot("foo{}{bar}"), crc16(b"foo{}{bar}") % SLOTS);
+        assert_eq!(hash_slot("foo{}{bar}"), crc16(b"foo{}{bar}") % SLOT_COUNT);
     }
 
     #[test]
     fn each_slot_has_a_tag() {
-        for slot in 0..SLOTS {
-            let tag = tag_of_slot(slot);
+        for slot in 0..SLOT_COUNT {
+            let tag = slot_tag(slot);
             assert!(
-                crc16(&tag) % SLOTS == slot && tag.iter().all(u8::is_ascii_graphic),
+                crc16(&tag) % SLOT_COUNT == slot && tag.iter().all(u8::is_ascii_graphic),
                 "{slot}"
             );
         }

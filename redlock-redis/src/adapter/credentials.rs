@@ -22,7 +22,7 @@ use super::{Address, ClientError, Connector, Opened, ServerAddress, SharedConnec
 #[debug("RotatingCredentials")]
 pub struct RotatingCredentials<C> {
     connector: SharedConnector<C>,
-    has_worked: AtomicBool,
+    has_authenticated: AtomicBool,
 }
 
 impl<C> RotatingCredentials<C> {
@@ -31,16 +31,18 @@ impl<C> RotatingCredentials<C> {
     pub const fn new(connector: SharedConnector<C>) -> Self {
         Self {
             connector,
-            has_worked: AtomicBool::new(false),
+            has_authenticated: AtomicBool::new(false),
         }
     }
 
-    fn record<T>(&self, login: Result<T, ClientError>) -> Result<T, ClientError> {
-        let has_worked = self.has_worked.fetch_or(login.is_ok(), Ordering::Relaxed);
-        if has_worked {
-            login.map_err(ClientError::into_temporary)
+    fn record<T>(&self, result: Result<T, ClientError>) -> Result<T, ClientError> {
+        let has_authenticated = self
+            .has_authenticated
+            .fetch_or(result.is_ok(), Ordering::Relaxed);
+        if has_authenticated {
+            result.map_err(ClientError::into_transient)
         } else {
-            login
+            result
         }
     }
 }

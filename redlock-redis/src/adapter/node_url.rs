@@ -88,15 +88,15 @@ impl NodeUrl {
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         let (scheme, rest) = text.split_once("://").unwrap_or_default();
         match scheme.to_ascii_lowercase().split_once('-') {
-            Some((scheme, "cluster")) => Members::parse(scheme, rest, 6379)?.into_cluster(),
-            Some((scheme, "sentinel")) => Members::parse(scheme, rest, 26379)?.into_sentinels(),
+            Some((scheme, "cluster")) => TopologyUrl::parse(scheme, rest, 6379)?.into_cluster(),
+            Some((scheme, "sentinel")) => TopologyUrl::parse(scheme, rest, 26379)?.into_sentinels(),
             _ => ServerUrl::parse(text).map(Self::Server),
         }
     }
 }
 
 /// The components of a cluster or Sentinel URL.
-struct Members {
+struct TopologyUrl {
     /// The server in the URL's authority component.
     first: ServerUrl,
     /// The servers from `node` parameters, which inherit the first server's settings.
@@ -105,7 +105,7 @@ struct Members {
     parameters: HashMap<String, String>,
 }
 
-impl Members {
+impl TopologyUrl {
     /// Parses `scheme://rest`, where `scheme` has no `-cluster` or `-sentinel` suffix.
     fn parse(scheme: &str, rest: &str, default_port: u16) -> Result<Self, UrlError> {
         if !matches!(scheme, "redis" | "rediss" | "valkey" | "valkeys") {
@@ -170,14 +170,14 @@ impl Members {
         }
         let name = name
             .filter(|name| !name.is_empty())
-            .ok_or(UrlProblem::NamelessMaster)?;
+            .ok_or(UrlProblem::MissingServiceName)?;
         // The name is part of the node's label, and appears in logs.
         if name.contains(char::is_control) {
             return Err(UrlProblem::Settings.into());
         }
         let sentinels = [self.first.clone()].into_iter().chain(self.others);
         let sentinels = sentinels
-            .map(|url| url.with_login(username.clone(), password.clone()))
+            .map(|url| url.with_credentials(username.clone(), password.clone()))
             .collect();
         Ok(NodeUrl::Sentinel(SentinelUrl {
             name,
@@ -204,11 +204,11 @@ mod tests {
     }
 
     #[test]
-    fn the_login_of_the_master_is_not_sent_to_its_sentinels() {
+    fn master_credentials_are_not_sent_to_sentinels() {
         let url = "valkey-sentinel://u:p@a/2?sentinelServiceName=main&node=b:1";
-        let expected = |login: &str| {
+        let expected = |credentials: &str| {
             let sentinels =
-                ["a:26379", "b:1"].map(|host| server(&format!("redis://{login}{host}/2")));
+                ["a:26379", "b:1"].map(|host| server(&format!("redis://{credentials}{host}/2")));
             let master = server("redis://u:p@a:26379/2");
             NodeUrl::Sentinel(SentinelUrl {
                 name: "main".into(),
@@ -241,10 +241,10 @@ mod tests {
                 UrlProblem::TopologyQuery,
             ),
             ("rediss-cluster://h#insecure", UrlProblem::Insecure),
-            ("redis-sentinel://h", UrlProblem::NamelessMaster),
+            ("redis-sentinel://h", UrlProblem::MissingServiceName),
             (
                 "redis-sentinel://h?sentinelServiceName=",
-                UrlProblem::NamelessMaster,
+                UrlProblem::MissingServiceName,
             ),
             (
                 "redis-sentinel://h?sentinelServiceName=%1B",

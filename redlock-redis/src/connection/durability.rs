@@ -19,7 +19,7 @@ use crate::adapter::{ClientError, Command, Value};
 pub struct Durability {
     replicas: u32,
     medium: Medium,
-    within: Duration,
+    timeout: Duration,
 }
 
 /// Where a grant must be stored.
@@ -32,13 +32,13 @@ enum Medium {
 impl Durability {
     /// Requires `replicas` replicas to acknowledge the grant within the given time, using `WAIT`.
     ///
-    /// `within` must be shorter than both the node's response timeout and the lock's node timeout.
+    /// `timeout` must be shorter than both the node's response timeout and the lock's node timeout.
     #[must_use]
-    pub const fn replicated(replicas: u32, within: Duration) -> Self {
+    pub const fn replicated(replicas: u32, timeout: Duration) -> Self {
         Self {
             replicas,
             medium: Medium::Memory,
-            within,
+            timeout,
         }
     }
 
@@ -47,20 +47,20 @@ impl Durability {
     ///
     /// The server must be running Valkey or at least Redis 7.2, with `appendonly yes`.
     #[must_use]
-    pub const fn persisted(replicas: u32, within: Duration) -> Self {
+    pub const fn persisted(replicas: u32, timeout: Duration) -> Self {
         Self {
             replicas,
             medium: Medium::Disk,
-            within,
+            timeout,
         }
     }
 
     /// Builds the command that waits for the last write to become durable.
     pub(crate) fn command(self) -> Command<'static> {
         // Send at least 1 ms, because Redis treats a timeout of zero as unlimited.
-        let millis = u64::try_from(self.within.as_millis())
+        let millis = u64::try_from(self.timeout.as_millis())
             .unwrap_or(u64::MAX)
-            .clamp(1, LONGEST_WAIT_MILLIS);
+            .clamp(1, MAX_WAIT_MILLIS);
         let command = match self.medium {
             Medium::Memory => Command::new("WAIT"),
             Medium::Disk => Command::new("WAITAOF").arg(1),
@@ -69,24 +69,24 @@ impl Durability {
     }
 
     /// Checks that the reply to [`command`](Self::command) meets the requirement.
-    pub(crate) fn check(self, answer: Value) -> Result<(), ClientError> {
+    pub(crate) fn check(self, reply: Value) -> Result<(), ClientError> {
         let required = i64::from(self.replicas);
-        let is_durable = match answer {
+        let is_durable = match reply {
             Value::Int(count) => count >= required,
             // `WAITAOF` returns the local count followed by the replica count.
             Value::Array(counts) => {
                 matches!(counts[..], [Value::Int(1..), Value::Int(count)] if count >= required)
             }
-            _ => return Err(ClientError::unexpected_answer()),
+            _ => return Err(ClientError::unexpected_reply()),
         };
         if is_durable {
             return Ok(());
         }
-        let within = self.within;
-        let reason = format!("the lock did not reach enough replicas or disks within {within:?}");
+        let timeout = self.timeout;
+        let reason = format!("the lock did not reach enough replicas or disks within {timeout:?}");
         Err(ClientError::new(FailureKind::Other, reason))
     }
 }
 
 /// An hour.
-const LONGEST_WAIT_MILLIS: u64 = 3_600_000;
+const MAX_WAIT_MILLIS: u64 = 3_600_000;

@@ -7,7 +7,7 @@
 pub enum PersistenceRisk {
     /// The append-only file is disabled.
     #[display("can lose held locks on restart: set appendonly yes and appendfsync always")]
-    NotWritten,
+    AofDisabled,
     /// The server acknowledges writes before syncing them to disk.
     #[display("can lose held locks on restart: set appendonly yes and appendfsync always")]
     NotSynced,
@@ -27,7 +27,7 @@ impl PersistenceRisk {
     /// [`SETTINGS`](Self::SETTINGS).
     pub fn from_settings<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Option<Self> {
         if field("aof_enabled") != Some("1") {
-            return Some(Self::NotWritten);
+            return Some(Self::AofDisabled);
         }
         match (field("appendfsync"), field("no-appendfsync-on-rewrite")) {
             (Some("always"), Some("yes")) => Some(Self::NotSyncedDuringRewrite),

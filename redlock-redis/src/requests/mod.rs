@@ -5,4 +5,4 @@ mod exchange;
 mod locks;
 mod queue;
 
-pub(crate) use self::{exchange::Exchange, queue::FLAG_INTERVAL};
+pub(crate) use self::{exchange::Exchange, queue::FLAG_REFRESH_INTERVAL};

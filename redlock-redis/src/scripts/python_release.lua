@@ -4,7 +4,7 @@
 -- Signaling errors are ignored, because releasing must work even on a server that is out of memory.
 local key, signal = KEYS[1], KEYS[2]
 local token = ARGV[1]
-local signal_lifetime = ARGV[2] -- milliseconds
+local signal_ttl = ARGV[2] -- milliseconds
 local cause = ARGV[3] -- with 'reset', a free lock gets a signal too
 
 local value = redis.call('GET', key)
@@ -18,7 +18,7 @@ elseif cause ~= 'reset' then
 end
 redis.pcall('DEL', signal)
 redis.pcall('RPUSH', signal, '1')
-if redis.pcall('PEXPIRE', signal, signal_lifetime) ~= 1 then
+if redis.pcall('PEXPIRE', signal, signal_ttl) ~= 1 then
   redis.pcall('DEL', signal)
 end
 return value and {ok = 'OK'}

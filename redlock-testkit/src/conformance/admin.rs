@@ -6,13 +6,14 @@ use redlock_core::{Fence, LockEntry, LockPage, Resource, Vote};
 
 use super::{
     context::{
-        Context, HOUR, MINUTE, RuleFailure, RuleResult, ensure, failed, plausible, resource, token,
+        Context, HOUR, MINUTE, RuleFailure, RuleResult, ensure, expect_error, expect_plausible_ttl,
+        resource, token,
     },
     subscriptions::TestSubscriber,
 };
 use crate::NodeExt;
 
-pub(super) async fn a_list_contains_all_locks(context: &Context<'_>) -> RuleResult {
+pub(super) async fn list_returns_all_locks(context: &Context<'_>) -> RuleResult {
     let start = context.now();
     let mut locks = BTreeMap::new();
     for number in 0..30 {
@@ -37,13 +38,13 @@ pub(super) async fn a_list_contains_all_locks(context: &Context<'_>) -> RuleResu
             locks.len()
         );
         for remaining in found.values().filter_map(|lock| lock.remaining) {
-            plausible(remaining, *MINUTE, context.now().since(start))?;
+            expect_plausible_ttl(remaining, *MINUTE, context.now().since(start))?;
         }
     }
     Ok(())
 }
 
-pub(super) async fn a_list_contains_the_locks_with_the_prefix(context: &Context<'_>) -> RuleResult {
+pub(super) async fn list_filters_by_prefix(context: &Context<'_>) -> RuleResult {
     let names = [
         "a",
         "A",
@@ -92,7 +93,7 @@ pub(super) async fn a_list_contains_the_locks_with_the_prefix(context: &Context<
     Ok(())
 }
 
-pub(super) async fn a_list_contains_no_counters(context: &Context<'_>) -> RuleResult {
+pub(super) async fn list_excludes_counters(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     for _ in 0..2 {
@@ -119,11 +120,14 @@ pub(super) async fn a_list_contains_no_counters(context: &Context<'_>) -> RuleRe
     Ok(())
 }
 
-pub(super) async fn a_list_contains_no_other_data(context: &Context<'_>) -> RuleResult {
+pub(super) async fn list_excludes_unrelated_data(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
-    context.subject.put_foreign(&resource("r foreign")).await?;
+    context
+        .subject
+        .put_unrelated_data(&resource("r foreign"))
+        .await?;
     let found = list(context, "r").await?;
     ensure!(
         found.keys().eq([&name]),
@@ -133,45 +137,51 @@ pub(super) async fn a_list_contains_no_other_data(context: &Context<'_>) -> Rule
     Ok(())
 }
 
-pub(super) async fn a_long_list_has_several_pages(context: &Context<'_>) -> RuleResult {
-    for number in 0..MANY {
+pub(super) async fn long_list_spans_multiple_pages(context: &Context<'_>) -> RuleResult {
+    for number in 0..LOCK_COUNT {
         context
             .acquire_for(&resource(format!("{number}")), &token("mine"), *HOUR)
             .await?;
     }
     let first = context.node.list("", None).await?;
     let count = first.locks.len();
-    ensure!(count <= MANY / 2, "one page has {count} of {MANY} locks.");
+    ensure!(
+        count <= LOCK_COUNT / 2,
+        "one page has {count} of {LOCK_COUNT} locks."
+    );
     ensure!(
         first.next.is_some(),
-        "the only page has {count} of {MANY} locks."
+        "the only page has {count} of {LOCK_COUNT} locks."
     );
     let found = list(context, "").await?.len();
-    ensure!(found == MANY, "{found} of {MANY} locks were listed.");
+    ensure!(
+        found == LOCK_COUNT,
+        "{found} of {LOCK_COUNT} locks were listed."
+    );
     Ok(())
 }
 
-pub(super) async fn a_list_is_complete_while_other_locks_change(
+pub(super) async fn list_is_complete_despite_concurrent_changes(
     context: &Context<'_>,
 ) -> RuleResult {
     let mine = token("mine");
-    for number in 0..MANY {
+    for number in 0..LOCK_COUNT {
         // Interleave the two kinds of locks, because a backend may list its keys in any order.
         let kind = if number % 4 == 0 { "stays" } else { "is reset" };
         context
             .acquire_for(&resource(format!("{number} {kind}")), &mine, *HOUR)
             .await?;
     }
-    let mut from = None;
-    let mut stayed = BTreeMap::new();
+    let mut cursor = None;
+    let mut stable_locks = BTreeMap::new();
     let mut added = 0;
-    for _ in 0..MOST_PAGES {
-        let LockPage { locks, next, .. } = context.node.list("", from.as_ref()).await?;
+    for _ in 0..MAX_PAGES {
+        let LockPage { locks, next, .. } = context.node.list("", cursor.as_ref()).await?;
         for lock in locks {
             if lock.resource.as_str().ends_with("is reset") {
                 context.node.reset(&lock.resource).await?;
             } else if lock.resource.as_str().ends_with("stays") {
-                stayed.insert(lock.resource, lock.token);
+                stable_locks.insert(lock.resource, lock.token);
             }
         }
         for _ in 0..5 {
@@ -180,27 +190,25 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
                 .await?;
             added += 1;
         }
-        from = next;
-        if from.is_none() {
+        cursor = next;
+        if cursor.is_none() {
             break;
         }
     }
     ensure!(
-        from.is_none(),
-        "the listing did not finish within {MOST_PAGES} pages."
+        cursor.is_none(),
+        "the listing did not finish within {MAX_PAGES} pages."
     );
-    let listed = stayed.len();
-    let all = MANY / 4;
+    let listed = stable_locks.len();
+    let expected = LOCK_COUNT / 4;
     ensure!(
-        listed == all,
-        "`list` returned {listed} of the {all} locks that existed throughout."
+        listed == expected,
+        "`list` returned {listed} of the {expected} locks that existed throughout."
     );
     Ok(())
 }
 
-pub(super) async fn a_reset_deletes_the_lock_and_returns_the_token(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn reset_deletes_lock_and_returns_token(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let name = resource("r");
     let holder = node.reset(&name).await?;
@@ -222,7 +230,7 @@ pub(super) async fn a_reset_deletes_the_lock_and_returns_the_token(
     Ok(())
 }
 
-pub(super) async fn after_a_reset_the_old_token_is_refused(context: &Context<'_>) -> RuleResult {
+pub(super) async fn reset_invalidates_old_token(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let name = resource("r");
     let other = resource("R");
@@ -243,7 +251,7 @@ pub(super) async fn after_a_reset_the_old_token_is_refused(context: &Context<'_>
     Ok(())
 }
 
-pub(super) async fn a_reset_notifies_subscribers(context: &Context<'_>) -> RuleResult {
+pub(super) async fn reset_notifies_subscribers(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     context.acquire(&name, &token("mine")).await?;
     let mut subscriber = TestSubscriber::new(&context.node, &name).await?;
@@ -252,22 +260,22 @@ pub(super) async fn a_reset_notifies_subscribers(context: &Context<'_>) -> RuleR
     Ok(())
 }
 
-pub(super) async fn a_reset_of_other_data_is_an_error(context: &Context<'_>) -> RuleResult {
+pub(super) async fn reset_fails_on_unrelated_data(context: &Context<'_>) -> RuleResult {
     let name = resource("foreign");
-    context.subject.put_foreign(&name).await?;
-    let before = context.subject.read_foreign(&name).await?;
+    context.subject.put_unrelated_data(&name).await?;
+    let before = context.subject.read_unrelated_data(&name).await?;
     let reset = context.node.reset(&name).await;
     ensure!(reset.is_err(), "the response to a reset was {reset:?}.");
-    let found = context.subject.read_foreign(&name).await?;
+    let found = context.subject.read_unrelated_data(&name).await?;
     ensure!(found == before, "the key was modified.");
     Ok(())
 }
 
-pub(super) async fn listing_an_unreachable_store_is_an_error(context: &Context<'_>) -> RuleResult {
+pub(super) async fn list_and_reset_fail_when_unreachable(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     context.subject.make_unreachable().await?;
-    failed(node, "list", node.list("", None).await)?;
-    failed(node, "reset", node.reset(&resource("r")).await)
+    expect_error(node, "list", node.list("", None).await)?;
+    expect_error(node, "reset", node.reset(&resource("r")).await)
 }
 
 /// Collects the locks from every page.
@@ -276,22 +284,22 @@ pub(super) async fn list(
     prefix: &str,
 ) -> RuleResult<BTreeMap<Resource, LockEntry>> {
     let mut found = BTreeMap::new();
-    let mut from = None;
-    for _ in 0..MOST_PAGES {
-        let LockPage { locks, next, .. } = context.node.list(prefix, from.as_ref()).await?;
+    let mut cursor = None;
+    for _ in 0..MAX_PAGES {
+        let LockPage { locks, next, .. } = context.node.list(prefix, cursor.as_ref()).await?;
         found.extend(locks.into_iter().map(|lock| (lock.resource.clone(), lock)));
-        from = next;
-        if from.is_none() {
+        cursor = next;
+        if cursor.is_none() {
             return Ok(found);
         }
     }
     Err(RuleFailure::Violated(format!(
-        "the listing did not finish within {MOST_PAGES} pages."
+        "the listing did not finish within {MAX_PAGES} pages."
     )))
 }
 
 /// More locks than fit on one page.
-const MANY: usize = 600;
+const LOCK_COUNT: usize = 600;
 
 /// More pages than any rule needs.
-const MOST_PAGES: usize = 10_000;
+const MAX_PAGES: usize = 10_000;

@@ -6,14 +6,12 @@ use futures::{FutureExt, future::BoxFuture};
 use redlock_core::{Capability, Fence, LockNode, NodeError, Resource, Ticket, Token, Vote};
 
 use super::context::{
-    Context, HOUR, MINUTE, MOST_POLLS, RuleFailure, RuleResult, ensure, granted, poll_at_most,
-    resource, token, yield_now,
+    Context, HOUR, MAX_POLLS, MINUTE, RuleFailure, RuleResult, ensure, expect_granted,
+    poll_at_most, resource, token, yield_now,
 };
 use crate::{NodeExt, RequestKind};
 
-pub(super) async fn one_of_many_concurrent_acquires_is_granted(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn concurrent_acquires_have_one_winner(context: &Context<'_>) -> RuleResult {
     let nodes = [Arc::clone(&context.node), context.subject.open().await];
     for round in 0..5 {
         let calls = (0..64).map(|number| {
@@ -36,7 +34,7 @@ pub(super) async fn one_of_many_concurrent_acquires_is_granted(
     Ok(())
 }
 
-pub(super) async fn one_of_two_concurrent_releases_is_granted(context: &Context<'_>) -> RuleResult {
+pub(super) async fn concurrent_releases_have_one_winner(context: &Context<'_>) -> RuleResult {
     let first = token("first");
     let next = token("next");
     for [one, other] in DELAYS {
@@ -69,9 +67,7 @@ pub(super) async fn one_of_two_concurrent_releases_is_granted(context: &Context<
     Ok(())
 }
 
-pub(super) async fn an_extension_during_a_release_changes_nothing(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn racing_extend_does_not_affect_next_holder(context: &Context<'_>) -> RuleResult {
     let first = token("first");
     let next = token("next");
     for [extend_delay, release_delay] in DELAYS {
@@ -153,7 +149,7 @@ const DELAYS: [[u32; 2]; 8] = [
 ];
 
 /// Cancels each kind of call after zero polls, one poll and so on, until the call completes.
-pub(super) async fn a_call_may_be_dropped_at_any_poll(context: &Context<'_>) -> RuleResult {
+pub(super) async fn calls_are_cancel_safe(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
     let theirs = token("theirs");
@@ -174,14 +170,14 @@ pub(super) async fn a_call_may_be_dropped_at_any_poll(context: &Context<'_>) -> 
     kinds.extend(
         optional
             .iter()
-            .filter(|(needed, _)| node.info().supports(*needed))
+            .filter(|(required, _)| node.info().supports(*required))
             .map(|(_, kind)| kind),
     );
     for kind in kinds {
-        for polls in 0..=MOST_POLLS {
+        for polls in 0..=MAX_POLLS {
             ensure!(
-                polls < MOST_POLLS,
-                "{kind:?} was still pending after {MOST_POLLS} polls."
+                polls < MAX_POLLS,
+                "{kind:?} was still pending after {MAX_POLLS} polls."
             );
             let name = resource(format!("{kind:?} {polls}"));
             if kind != RequestKind::Acquire {
@@ -207,16 +203,16 @@ pub(super) async fn a_call_may_be_dropped_at_any_poll(context: &Context<'_>) -> 
                 }
                 Ok::<_, NodeError>(())
             };
-            let returned = poll_at_most(call, polls).await.transpose()?.is_some();
+            let completed = poll_at_most(call, polls).await.transpose()?.is_some();
 
             let other = resource(format!("after {kind:?} {polls}"));
             context.acquire(&other, &theirs).await?;
             context.expect_held(&other, &theirs).await?;
-            granted(
+            expect_granted(
                 "a release after a dropped call",
                 node.release(&other, &theirs).await?,
             )?;
-            if returned {
+            if completed {
                 break;
             }
         }
@@ -225,17 +221,17 @@ pub(super) async fn a_call_may_be_dropped_at_any_poll(context: &Context<'_>) -> 
 }
 
 /// Tests both a connected node and new nodes, for which the dropped call also opens the connection.
-pub(super) async fn a_dropped_acquire_does_not_overtake_its_release(
+pub(super) async fn cancelled_acquire_never_runs_after_release(
     context: &Context<'_>,
 ) -> RuleResult {
     let mine = token("mine");
     context.expect_free(&resource("connect")).await?;
     let mut names = Vec::new();
     for is_new in [false, true] {
-        for polls in 0..=MOST_POLLS {
+        for polls in 0..=MAX_POLLS {
             ensure!(
-                polls < MOST_POLLS,
-                "an acquire was still pending after {MOST_POLLS} polls."
+                polls < MAX_POLLS,
+                "an acquire was still pending after {MAX_POLLS} polls."
             );
             let node = match is_new {
                 true => context.subject.open().await,
@@ -243,10 +239,10 @@ pub(super) async fn a_dropped_acquire_does_not_overtake_its_release(
             };
             let name = resource(format!("{is_new} {polls}"));
             let acquire = node.acquire(&name, &mine, *MINUTE);
-            let returned = poll_at_most(acquire, polls).await.transpose()?.is_some();
+            let completed = poll_at_most(acquire, polls).await.transpose()?.is_some();
             node.release(&name, &mine).await?;
             names.push(name);
-            if returned {
+            if completed {
                 break;
             }
         }

@@ -10,7 +10,7 @@ use redlock_core::{
     KeyState, LockNode, Moment, NodeError, Refusal, Resource, Runtime, Token, Ttl, Vote,
 };
 
-use super::{Lacking, Subject};
+use super::{Subject, Unsupported};
 use crate::NodeExt;
 
 /// The subject, node and helpers that a rule's check uses.
@@ -22,19 +22,19 @@ pub(super) struct Context<'a> {
 
 pub(super) type RuleResult<T = ()> = Result<T, RuleFailure>;
 
-/// Why a rule does not hold.
+/// Why a rule did not pass.
 pub(super) enum RuleFailure {
     /// A sentence that describes what the node did wrong.
     Violated(String),
     /// Why the rule cannot be checked.
-    NotApplicable(String),
+    Skipped(String),
 }
 
 /// Returns early with a violation and the given message if the condition is false.
 macro_rules! ensure {
-    ($condition:expr, $($how:tt)*) => {
+    ($condition:expr, $($violation:tt)*) => {
         if !$condition {
-            return Err($crate::conformance::context::RuleFailure::Violated(format!($($how)*)));
+            return Err($crate::conformance::context::RuleFailure::Violated(format!($($violation)*)));
         }
     };
 }
@@ -68,7 +68,7 @@ impl<'a> Context<'a> {
         token: &Token,
         ttl: Ttl,
     ) -> RuleResult {
-        granted(
+        expect_granted(
             "an acquire of a free resource",
             self.node.acquire(resource, token, ttl).await?,
         )
@@ -80,7 +80,7 @@ impl<'a> Context<'a> {
         resource: &Resource,
         token: &Token,
     ) -> RuleResult<Option<Duration>> {
-        let how = match self.node.inspect(resource).await? {
+        let violation = match self.node.inspect(resource).await? {
             KeyState::Held {
                 token: found,
                 remaining,
@@ -90,7 +90,7 @@ impl<'a> Context<'a> {
             KeyState::Free => "the resource is free.",
             _ => "the resource is neither free nor held.",
         };
-        Err(RuleFailure::Violated(how.into()))
+        Err(RuleFailure::Violated(violation.into()))
     }
 
     pub(super) async fn expect_free(&self, resource: &Resource) -> RuleResult {
@@ -109,16 +109,16 @@ impl<'a> Context<'a> {
                 return Ok(now);
             }
             ensure!(
-                now < start.after(SLOWEST),
-                "the lock still exists after {SLOWEST:?}."
+                now < start.after(RESPONSE_TIMEOUT),
+                "the lock still exists after {RESPONSE_TIMEOUT:?}."
             );
-            self.pause(start).await;
+            self.back_off(start).await;
         }
     }
 
     /// Sleeps between the iterations of a polling loop that began at `start`. The delay is one
     /// millisecond for the first second and increases after that.
-    pub(super) async fn pause(&self, start: Moment) {
+    pub(super) async fn back_off(&self, start: Moment) {
         let waited = self.now().since(start);
         let is_short = waited < Duration::from_secs(1);
         self.sleep(if is_short {
@@ -153,14 +153,14 @@ impl From<NodeError> for RuleFailure {
     }
 }
 
-impl From<Lacking> for RuleFailure {
-    fn from(lacking: Lacking) -> Self {
-        Self::NotApplicable(lacking.to_string())
+impl From<Unsupported> for RuleFailure {
+    fn from(unsupported: Unsupported) -> Self {
+        Self::Skipped(unsupported.to_string())
     }
 }
 
 /// Checks that a request was granted.
-pub(super) fn granted(request: &str, vote: Vote) -> RuleResult {
+pub(super) fn expect_granted(request: &str, vote: Vote) -> RuleResult {
     ensure!(
         vote == Vote::granted(),
         "the response to {request} was {vote:?}."
@@ -170,18 +170,18 @@ pub(super) fn granted(request: &str, vote: Vote) -> RuleResult {
 
 /// Checks that a request was refused because another token holds the resource, and returns the
 /// remaining TTL if the node knows it.
-pub(super) fn refused(vote: Vote) -> RuleResult<Option<Duration>> {
+pub(super) fn expect_refused(vote: Vote) -> RuleResult<Option<Duration>> {
     match vote {
         Vote::Refused(Refusal::HeldByAnother { remaining, .. }) => Ok(remaining),
         other => {
-            let how = format!("a request for another token's lock returned {other:?}.");
-            Err(RuleFailure::Violated(how))
+            let violation = format!("a request for another token's lock returned {other:?}.");
+            Err(RuleFailure::Violated(violation))
         }
     }
 }
 
 /// Checks that a request fails, and that the error names the node.
-pub(super) fn failed<T>(
+pub(super) fn expect_error<T>(
     node: &dyn LockNode,
     request: &str,
     result: Result<T, NodeError>,
@@ -201,20 +201,20 @@ pub(super) fn failed<T>(
 }
 
 /// Checks that `remaining` is plausible for a key whose TTL was set at most `elapsed` ago.
-pub(super) fn plausible(remaining: Duration, ttl: Ttl, elapsed: Duration) -> RuleResult {
+pub(super) fn expect_plausible_ttl(remaining: Duration, ttl: Ttl, elapsed: Duration) -> RuleResult {
     let ttl = ttl.get();
-    let least = ttl.saturating_sub(elapsed + PRECISION);
-    let most = ttl + PRECISION;
+    let min = ttl.saturating_sub(elapsed + TTL_TOLERANCE);
+    let max = ttl + TTL_TOLERANCE;
     ensure!(
-        (least..=most).contains(&remaining),
+        (min..=max).contains(&remaining),
         "at most {elapsed:?} after the TTL was set to {ttl:?}, {remaining:?} remained."
     );
     Ok(())
 }
 
-/// Marks a rule as not applicable because the node doesn't report remaining TTLs.
-pub(super) fn no_remaining_time() -> RuleFailure {
-    RuleFailure::NotApplicable("the node does not report remaining TTLs".into())
+/// Skips a rule because the node doesn't report remaining TTLs.
+pub(super) fn unknown_ttl() -> RuleFailure {
+    RuleFailure::Skipped("the node does not report remaining TTLs".into())
 }
 
 pub(super) async fn yield_now() {
@@ -267,14 +267,14 @@ pub(super) static MINUTE: LazyLock<Ttl> = LazyLock::new(|| millis(60_000));
 pub(super) static HOUR: LazyLock<Ttl> = LazyLock::new(|| millis(3_600_000));
 
 /// An upper bound on a healthy node's response time, even on a heavily loaded machine.
-pub(super) const SLOWEST: Duration = Duration::from_secs(20);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The tolerance for comparing remaining TTLs. Backends may round to whole seconds, and their
 /// clocks may be adjusted.
-pub(super) const PRECISION: Duration = Duration::from_millis(1_003);
+pub(super) const TTL_TOLERANCE: Duration = Duration::from_millis(1_003);
 
 /// How many times to try a check that can also fail because the machine is busy.
-pub(super) const ATTEMPTS: u32 = 10;
+pub(super) const MAX_ATTEMPTS: u32 = 10;
 
 /// A call that is still pending after this many polls is considered stuck.
-pub(super) const MOST_POLLS: u32 = 1_000;
+pub(super) const MAX_POLLS: u32 = 1_000;

@@ -5,7 +5,8 @@ use std::{sync::Arc, time::Duration};
 use redlock_core::{Capability, FailureKind, Fence, LockNode, NodeError, Resource, Token, Vote};
 
 use super::context::{
-    Context, MINUTE, RuleResult, SLOWEST, ensure, granted, refused, resource, token,
+    Context, MINUTE, RESPONSE_TIMEOUT, RuleResult, ensure, expect_granted, expect_refused,
+    resource, token,
 };
 use crate::NodeExt;
 
@@ -15,17 +16,17 @@ pub(super) async fn unsupported_requests_are_rejected(context: &Context<'_>) -> 
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
     if !node.info().supports(Capability::Fencing) {
-        unsupported(
+        expect_unsupported(
             "raise_fence",
             node.raise_fence(&name, &mine, Fence::new(1)).await,
         )?;
     }
     if !node.info().supports(Capability::Notifications) {
-        unsupported("subscribe", node.subscribe_to(&name, None).await)?;
+        expect_unsupported("subscribe", node.subscribe_to(&name, None).await)?;
     }
     if !node.info().supports(Capability::Admin) {
-        unsupported("list", node.list("", None).await)?;
-        unsupported("reset", node.reset(&name).await)?;
+        expect_unsupported("list", node.list("", None).await)?;
+        expect_unsupported("reset", node.reset(&name).await)?;
     }
     if node.info().supports(Capability::Queue) {
         let kind = node
@@ -48,7 +49,7 @@ pub(super) async fn unsupported_requests_are_rejected(context: &Context<'_>) -> 
     Ok(())
 }
 
-fn unsupported<T>(request: &str, result: Result<T, NodeError>) -> RuleResult {
+fn expect_unsupported<T>(request: &str, result: Result<T, NodeError>) -> RuleResult {
     let kind = result.err().map(|error| error.kind());
     ensure!(
         kind == Some(FailureKind::Unsupported),
@@ -57,39 +58,39 @@ fn unsupported<T>(request: &str, result: Result<T, NodeError>) -> RuleResult {
     Ok(())
 }
 
-pub(super) async fn a_key_of_other_data_is_never_changed(context: &Context<'_>) -> RuleResult {
+pub(super) async fn unrelated_data_is_never_modified(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
-    context.subject.put_foreign(&name).await?;
-    let before = context.subject.read_foreign(&name).await?;
-    errors(&context.node, &name, &token("mine")).await;
-    let after = context.subject.read_foreign(&name).await?;
+    context.subject.put_unrelated_data(&name).await?;
+    let before = context.subject.read_unrelated_data(&name).await?;
+    call_errors(&context.node, &name, &token("mine")).await;
+    let after = context.subject.read_unrelated_data(&name).await?;
     ensure!(before == after, "the key was modified.");
     Ok(())
 }
 
-pub(super) async fn a_key_of_other_data_is_an_error(context: &Context<'_>) -> RuleResult {
+pub(super) async fn requests_fail_on_unrelated_data(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
-    context.subject.put_foreign(&name).await?;
-    all_fail(errors(&context.node, &name, &token("mine")).await)?;
+    context.subject.put_unrelated_data(&name).await?;
+    expect_all_failed(call_errors(&context.node, &name, &token("mine")).await)?;
     // Other resources are not affected.
     context.acquire(&resource("other"), &token("mine")).await
 }
 
-pub(super) async fn an_unreachable_store_is_an_error(context: &Context<'_>) -> RuleResult {
+pub(super) async fn requests_fail_when_unreachable(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
     let new = context.subject.open().await;
     context.subject.make_unreachable().await?;
     for node in [&context.node, &new] {
-        all_fail(errors(node, &name, &mine).await)?;
-        all_fail(errors(node, &resource("free"), &mine).await)?;
+        expect_all_failed(call_errors(node, &name, &mine).await)?;
+        expect_all_failed(call_errors(node, &resource("free"), &mine).await)?;
     }
     Ok(())
 }
 
-pub(super) async fn errors_contain_the_label(context: &Context<'_>) -> RuleResult {
-    for error in some_errors(context).await? {
+pub(super) async fn errors_include_label(context: &Context<'_>) -> RuleResult {
+    for error in collect_errors(context).await? {
         let label = context.node.label();
         ensure!(
             error.label() == label,
@@ -104,7 +105,7 @@ pub(super) async fn errors_contain_the_label(context: &Context<'_>) -> RuleResul
     Ok(())
 }
 
-pub(super) async fn lost_scripts_are_loaded_again(context: &Context<'_>) -> RuleResult {
+pub(super) async fn flushed_scripts_are_reloaded(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let subject = context.subject;
     let name = resource("r");
@@ -115,52 +116,56 @@ pub(super) async fn lost_scripts_are_loaded_again(context: &Context<'_>) -> Rule
     subject.flush_script_cache().await?;
     context.acquire(&name, &mine).await?;
     subject.flush_script_cache().await?;
-    refused(node.acquire(&name, &theirs, *MINUTE).await?)?;
+    expect_refused(node.acquire(&name, &theirs, *MINUTE).await?)?;
     subject.flush_script_cache().await?;
-    granted("an extension", node.extend(&name, &mine, *MINUTE).await?)?;
+    expect_granted("an extension", node.extend(&name, &mine, *MINUTE).await?)?;
     subject.flush_script_cache().await?;
     context.expect_held(&name, &mine).await?;
     subject.flush_script_cache().await?;
-    granted("a release", node.release(&name, &mine).await?)
+    expect_granted("a release", node.release(&name, &mine).await?)
 }
 
-pub(super) async fn a_closed_connection_is_replaced(context: &Context<'_>) -> RuleResult {
+pub(super) async fn node_reconnects_after_disconnect(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
-    context.subject.cut_connections().await?;
+    context.subject.close_connections().await?;
     // Requests on the old connection may fail.
-    let end = context.now().after(SLOWEST);
+    let deadline = context.now().after(RESPONSE_TIMEOUT);
     while let Err(error) = context.node.inspect(&name).await {
         ensure!(
-            context.now() < end,
-            "after {SLOWEST:?}, the error was: {error}."
+            context.now() < deadline,
+            "after {RESPONSE_TIMEOUT:?}, the error was: {error}."
         );
         context.sleep(Duration::from_millis(10)).await;
     }
     context.expect_held(&name, &mine).await?;
-    granted("a release", context.node.release(&name, &mine).await?)
+    expect_granted("a release", context.node.release(&name, &mine).await?)
 }
 
 /// Collects the node's errors from every failure scenario that the subject can set up.
-pub(super) async fn some_errors(context: &Context<'_>) -> RuleResult<Vec<NodeError>> {
+pub(super) async fn collect_errors(context: &Context<'_>) -> RuleResult<Vec<NodeError>> {
     let name = resource("r");
     let mine = token("mine");
-    let foreign = context.subject.put_foreign(&name).await;
+    let unrelated = context.subject.put_unrelated_data(&name).await;
     let mut found = Vec::new();
-    if foreign.is_ok() {
-        found.extend(errors(&context.node, &name, &mine).await);
+    if unrelated.is_ok() {
+        found.extend(call_errors(&context.node, &name, &mine).await);
     }
-    match (context.subject.make_unreachable().await, foreign) {
-        (Ok(()), _) => found.extend(errors(&context.node, &resource("away"), &mine).await),
+    match (context.subject.make_unreachable().await, unrelated) {
+        (Ok(()), _) => found.extend(call_errors(&context.node, &resource("away"), &mine).await),
         (Err(_), Ok(())) => {}
-        (Err(lacking), Err(_)) => return Err(lacking.into()),
+        (Err(reason), Err(_)) => return Err(reason.into()),
     }
     Ok(found.into_iter().flatten().collect())
 }
 
 /// Makes the four calls that every node supports, and returns their errors.
-async fn errors(node: &Arc<dyn LockNode>, name: &Resource, mine: &Token) -> [Option<NodeError>; 4] {
+async fn call_errors(
+    node: &Arc<dyn LockNode>,
+    name: &Resource,
+    mine: &Token,
+) -> [Option<NodeError>; 4] {
     [
         node.acquire(name, mine, *MINUTE).await.err(),
         node.extend(name, mine, *MINUTE).await.err(),
@@ -169,7 +174,7 @@ async fn errors(node: &Arc<dyn LockNode>, name: &Resource, mine: &Token) -> [Opt
     ]
 }
 
-fn all_fail(errors: [Option<NodeError>; 4]) -> RuleResult {
+fn expect_all_failed(errors: [Option<NodeError>; 4]) -> RuleResult {
     for (call, error) in ["acquire", "extend", "release", "inspect"]
         .iter()
         .zip(errors)

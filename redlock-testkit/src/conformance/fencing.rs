@@ -6,14 +6,14 @@ use futures::FutureExt;
 use redlock_core::{Fence, NodeError, Refusal, Resource, Token, Ttl, Vote};
 
 use super::context::{
-    Context, MINUTE, RuleFailure, RuleResult, ensure, failed, granted, millis, refused, resource,
-    token,
+    Context, MINUTE, RuleFailure, RuleResult, ensure, expect_error, expect_granted, expect_refused,
+    millis, resource, token,
 };
 use crate::NodeExt;
 
-pub(super) async fn each_new_holder_increases_the_counter(context: &Context<'_>) -> RuleResult {
+pub(super) async fn counter_increases_with_each_holder(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
-    let ahead = ahead_of_the_clock(context).await?;
+    let ahead = fence_ahead_of_clock(context).await?;
     let none = Fence::default();
     let mut last = none;
     for (number, fence) in [none, none, ahead, none, none].into_iter().enumerate() {
@@ -26,7 +26,7 @@ pub(super) async fn each_new_holder_increases_the_counter(context: &Context<'_>)
     Ok(())
 }
 
-pub(super) async fn a_repeated_acquire_keeps_the_counter(context: &Context<'_>) -> RuleResult {
+pub(super) async fn retried_acquire_keeps_counter(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
@@ -46,7 +46,7 @@ pub(super) async fn a_repeated_acquire_keeps_the_counter(context: &Context<'_>) 
     Ok(())
 }
 
-pub(super) async fn a_refusal_contains_the_counter(context: &Context<'_>) -> RuleResult {
+pub(super) async fn refusal_includes_counter(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let theirs = token("theirs");
     for _ in 0..2 {
@@ -58,10 +58,10 @@ pub(super) async fn a_refusal_contains_the_counter(context: &Context<'_>) -> Rul
     Ok(())
 }
 
-pub(super) async fn the_counter_outlives_the_lock(context: &Context<'_>) -> RuleResult {
+pub(super) async fn counter_outlives_lock(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
-    let ahead = ahead_of_the_clock(context).await?;
+    let ahead = fence_ahead_of_clock(context).await?;
     let first = acquire_for(context, &name, &mine, ahead, millis(30)).await?;
     context.wait_until_free(&name).await?;
     let second = acquire(context, &name, &mine, Fence::default()).await?;
@@ -80,7 +80,7 @@ pub(super) async fn the_counter_outlives_the_lock(context: &Context<'_>) -> Rule
 }
 
 /// The server's clock can't be read directly, so the check assumes that it is roughly correct.
-pub(super) async fn a_new_counter_starts_from_the_clock(context: &Context<'_>) -> RuleResult {
+pub(super) async fn new_counter_starts_from_clock(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     let start = context.now();
     let first = acquire(context, &resource("first"), &mine, Fence::default()).await?;
@@ -89,23 +89,23 @@ pub(super) async fn a_new_counter_starts_from_the_clock(context: &Context<'_>) -
         "the first counter is {first}."
     );
     let tolerance = context.subject.clock_tolerance();
-    let pause = Duration::from_millis(50) + tolerance;
-    context.sleep(pause).await;
+    let delay = Duration::from_millis(50) + tolerance;
+    context.sleep(delay).await;
     let second = acquire(context, &resource("second"), &mine, Fence::default()).await?;
     let difference = second
         .get()
         .checked_sub(first.get())
         .map(Duration::from_micros);
-    let least = Duration::from_millis(40);
-    let most = context.now().since(start) + Duration::from_millis(20) + tolerance;
+    let min = Duration::from_millis(40);
+    let max = context.now().since(start) + Duration::from_millis(20) + tolerance;
     ensure!(
-        difference.is_some_and(|difference| (least..=most).contains(&difference)),
-        "counters that started at least {pause:?} apart were {first} and {second}."
+        difference.is_some_and(|difference| (min..=max).contains(&difference)),
+        "counters that started at least {delay:?} apart were {first} and {second}."
     );
     Ok(())
 }
 
-pub(super) async fn the_counter_exceeds_the_requested_fence(context: &Context<'_>) -> RuleResult {
+pub(super) async fn counter_exceeds_requested_fence(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
@@ -132,7 +132,7 @@ pub(super) async fn the_counter_exceeds_the_requested_fence(context: &Context<'_
     Ok(())
 }
 
-pub(super) async fn a_fence_in_the_far_future_is_ignored(context: &Context<'_>) -> RuleResult {
+pub(super) async fn far_future_fence_is_ignored(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
@@ -149,7 +149,7 @@ pub(super) async fn a_fence_in_the_far_future_is_ignored(context: &Context<'_>) 
     Ok(())
 }
 
-pub(super) async fn raise_fence_returns_the_counter(context: &Context<'_>) -> RuleResult {
+pub(super) async fn raise_fence_returns_counter(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
@@ -172,13 +172,13 @@ pub(super) async fn raise_fence_returns_the_counter(context: &Context<'_>) -> Ru
     Ok(())
 }
 
-pub(super) async fn raise_fence_needs_the_holders_token(context: &Context<'_>) -> RuleResult {
+pub(super) async fn raise_fence_requires_holder_token(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     let theirs = token("theirs");
     let first = acquire(context, &name, &theirs, Fence::default()).await?;
     let high = after(first, HOUR);
-    refused(context.node.raise_fence(&name, &mine, high).await?)?;
+    expect_refused(context.node.raise_fence(&name, &mine, high).await?)?;
     expect_counter(context, &name, first).await?;
     release(context, &name, &theirs).await?;
     let vote = context.node.raise_fence(&name, &theirs, high).await?;
@@ -195,9 +195,7 @@ pub(super) async fn raise_fence_needs_the_holders_token(context: &Context<'_>) -
     Ok(())
 }
 
-pub(super) async fn counters_are_raised_exactly_and_within_a_limit(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn raise_fence_is_exact_and_bounded(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
@@ -217,24 +215,26 @@ pub(super) async fn counters_are_raised_exactly_and_within_a_limit(
     Ok(())
 }
 
-pub(super) async fn fenced_and_plain_locks_exclude_each_other(context: &Context<'_>) -> RuleResult {
+pub(super) async fn fenced_and_unfenced_locks_are_mutually_exclusive(
+    context: &Context<'_>,
+) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
     let theirs = token("theirs");
     let plain = resource("plain");
     context.acquire(&plain, &theirs).await?;
-    refused(
+    expect_refused(
         node.acquire_fenced(&plain, &mine, *MINUTE, Fence::default())
             .await?,
     )?;
     context.expect_held(&plain, &theirs).await?;
 
     let fenced = resource("fenced");
-    let ahead = ahead_of_the_clock(context).await?;
+    let ahead = fence_ahead_of_clock(context).await?;
     let first = acquire(context, &fenced, &theirs, ahead).await?;
-    refused(node.acquire(&fenced, &mine, *MINUTE).await?)?;
+    expect_refused(node.acquire(&fenced, &mine, *MINUTE).await?)?;
     context.expect_held(&fenced, &theirs).await?;
-    granted(
+    expect_granted(
         "an extension of a fenced lock",
         node.extend(&fenced, &theirs, *MINUTE).await?,
     )?;
@@ -251,7 +251,7 @@ pub(super) async fn fenced_and_plain_locks_exclude_each_other(context: &Context<
 }
 
 /// Uses resource names that could collide with the key of another resource's counter.
-pub(super) async fn each_resource_has_its_own_counter(context: &Context<'_>) -> RuleResult {
+pub(super) async fn counters_are_per_resource(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     let first = resource("r");
     let counter = acquire(context, &first, &mine, Fence::default()).await?;
@@ -277,8 +277,8 @@ pub(super) async fn each_resource_has_its_own_counter(context: &Context<'_>) -> 
     expect_counter(context, &first, high).await
 }
 
-pub(super) async fn no_two_holders_have_the_same_fence(context: &Context<'_>) -> RuleResult {
-    let ahead = ahead_of_the_clock(context).await?;
+pub(super) async fn fencing_tokens_are_unique(context: &Context<'_>) -> RuleResult {
+    let ahead = fence_ahead_of_clock(context).await?;
     let workers = (0..8).map(|worker| {
         let node = Arc::clone(&context.node);
         async move {
@@ -306,14 +306,12 @@ pub(super) async fn no_two_holders_have_the_same_fence(context: &Context<'_>) ->
     Ok(())
 }
 
-pub(super) async fn a_fenced_acquire_of_other_data_is_an_error(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn fenced_requests_fail_on_unrelated_data(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let name = resource("foreign");
     let mine = token("mine");
-    context.subject.put_foreign(&name).await?;
-    let before = context.subject.read_foreign(&name).await?;
+    context.subject.put_unrelated_data(&name).await?;
+    let before = context.subject.read_unrelated_data(&name).await?;
     let acquired = node
         .acquire_fenced(&name, &mine, *MINUTE, Fence::default())
         .await;
@@ -323,25 +321,23 @@ pub(super) async fn a_fenced_acquire_of_other_data_is_an_error(
     );
     let raised = node.raise_fence(&name, &mine, Fence::MAX).await;
     ensure!(raised.is_err(), "`raise_fence` returned {raised:?}.");
-    let found = context.subject.read_foreign(&name).await?;
+    let found = context.subject.read_unrelated_data(&name).await?;
     ensure!(found == before, "the key was modified.");
     Ok(())
 }
 
-pub(super) async fn fencing_on_an_unreachable_store_is_an_error(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn fenced_requests_fail_when_unreachable(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let name = resource("r");
     let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
     context.subject.make_unreachable().await?;
-    failed(
+    expect_error(
         node,
         "acquire",
         node.acquire_fenced(&name, &mine, *MINUTE, first).await,
     )?;
-    failed(
+    expect_error(
         node,
         "raise_fence",
         node.raise_fence(&name, &mine, first).await,
@@ -350,7 +346,7 @@ pub(super) async fn fencing_on_an_unreachable_store_is_an_error(
 
 /// Returns a fencing token that the server's clock won't reach during a check. With a lower value,
 /// a server could hide a lost counter by deriving a larger one from its clock.
-pub(super) async fn ahead_of_the_clock(context: &Context<'_>) -> RuleResult<Fence> {
+pub(super) async fn fence_ahead_of_clock(context: &Context<'_>) -> RuleResult<Fence> {
     let clock = resource("clock");
     let now = acquire(context, &clock, &token("mine"), Fence::default()).await?;
     Ok(after(now, HOUR))
@@ -379,14 +375,14 @@ async fn acquire_for(
             ..
         } => Ok(counter),
         other => {
-            let how = format!("the response to a fenced acquire was {other:?}.");
-            Err(RuleFailure::Violated(how))
+            let violation = format!("the response to a fenced acquire was {other:?}.");
+            Err(RuleFailure::Violated(violation))
         }
     }
 }
 
 async fn release(context: &Context<'_>, name: &Resource, token: &Token) -> RuleResult {
-    granted("a release", context.node.release(name, token).await?)
+    expect_granted("a release", context.node.release(name, token).await?)
 }
 
 /// Raises the fencing counter and checks its new value.
@@ -398,9 +394,9 @@ async fn raise(
     expected: Fence,
 ) -> RuleResult {
     let vote = context.node.raise_fence(name, token, fence).await?;
-    let right = vote == Vote::granted().with_fence(expected);
+    let is_expected = vote == Vote::granted().with_fence(expected);
     ensure!(
-        right,
+        is_expected,
         "raising the counter to {fence} returned {vote:?} instead of {expected}."
     );
     expect_counter(context, name, expected).await
@@ -418,14 +414,14 @@ async fn expect_counter(context: &Context<'_>, name: &Resource, expected: Fence)
             Ok(())
         }
         other => {
-            let how = format!("a different token received {other:?} instead of {expected}.");
-            Err(RuleFailure::Violated(how))
+            let violation = format!("a different token received {other:?} instead of {expected}.");
+            Err(RuleFailure::Violated(violation))
         }
     }
 }
 
-const fn after(fence: Fence, more: u64) -> Fence {
-    Fence::new(fence.get() + more)
+const fn after(fence: Fence, micros: u64) -> Fence {
+    Fence::new(fence.get() + micros)
 }
 
 // In microseconds.

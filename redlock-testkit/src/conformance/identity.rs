@@ -6,9 +6,10 @@ use redlock_core::{LockNode, Resource, ServerId, Token};
 
 use super::{
     context::{
-        Context, MINUTE, RuleFailure, RuleResult, ensure, granted, refused, resource, token,
+        Context, MINUTE, RuleFailure, RuleResult, ensure, expect_granted, expect_refused, resource,
+        token,
     },
-    errors::some_errors,
+    errors::collect_errors,
 };
 use crate::NodeExt;
 
@@ -31,7 +32,7 @@ pub(super) async fn tokens_can_be_any_bytes(context: &Context<'_>) -> RuleResult
         b"subscribe",
     ];
     for mine in tokens {
-        use_lock(context, &name, &token(mine)).await?;
+        exercise_lock(context, &name, &token(mine)).await?;
     }
     Ok(())
 }
@@ -54,7 +55,7 @@ pub(super) async fn names_can_be_any_text(context: &Context<'_>) -> RuleResult {
         &long,
     ];
     for name in names {
-        use_lock(context, &resource(name), &mine).await?;
+        exercise_lock(context, &resource(name), &mine).await?;
     }
     Ok(())
 }
@@ -73,7 +74,7 @@ pub(super) async fn resources_are_independent(context: &Context<'_>) -> RuleResu
         context.acquire(name, mine).await?;
     }
     for (index, (name, mine)) in locks.iter().enumerate() {
-        granted("a release", context.node.release(name, mine).await?)?;
+        expect_granted("a release", context.node.release(name, mine).await?)?;
         context.expect_free(name).await?;
         for (name, mine) in &locks[index + 1..] {
             context.expect_held(name, mine).await?;
@@ -83,48 +84,48 @@ pub(super) async fn resources_are_independent(context: &Context<'_>) -> RuleResu
 }
 
 /// Runs every operation on one lock.
-async fn use_lock(context: &Context<'_>, name: &Resource, mine: &Token) -> RuleResult {
+async fn exercise_lock(context: &Context<'_>, name: &Resource, mine: &Token) -> RuleResult {
     let theirs = token("theirs");
     context.acquire(name, mine).await?;
     context.expect_held(name, mine).await?;
-    granted(
+    expect_granted(
         "a repeated acquire",
         context.node.acquire(name, mine, *MINUTE).await?,
     )?;
-    refused(context.node.acquire(name, &theirs, *MINUTE).await?)?;
-    granted(
+    expect_refused(context.node.acquire(name, &theirs, *MINUTE).await?)?;
+    expect_granted(
         "an extension",
         context.node.extend(name, mine, *MINUTE).await?,
     )?;
-    granted("a release", context.node.release(name, mine).await?)?;
+    expect_granted("a release", context.node.release(name, mine).await?)?;
     context.expect_free(name).await
 }
 
-pub(super) async fn no_credentials_are_shown(context: &Context<'_>) -> RuleResult {
+pub(super) async fn credentials_are_redacted(context: &Context<'_>) -> RuleResult {
     let secrets = context.subject.secrets()?;
-    let mut shown = vec![
+    let mut outputs = vec![
         context.node.label().to_owned(),
         format!("{:?}", context.node),
     ];
     context.acquire(&resource("taken"), &token("mine")).await?;
-    if let Ok(errors) = some_errors(context).await {
-        shown.extend(
+    if let Ok(errors) = collect_errors(context).await {
+        outputs.extend(
             errors
                 .iter()
                 .flat_map(|error| [error.to_string(), format!("{error:?}")]),
         );
     }
-    shown.push(format!("{:?}", context.node));
+    outputs.push(format!("{:?}", context.node));
     for secret in secrets {
         ensure!(
-            !shown.iter().any(|text| text.contains(&secret)),
+            !outputs.iter().any(|text| text.contains(&secret)),
             "a secret was exposed."
         );
     }
     Ok(())
 }
 
-pub(super) async fn the_label_is_stable(context: &Context<'_>) -> RuleResult {
+pub(super) async fn label_is_stable(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     let label = context.node.label().to_owned();
@@ -144,32 +145,32 @@ pub(super) async fn the_label_is_stable(context: &Context<'_>) -> RuleResult {
     Ok(())
 }
 
-pub(super) async fn all_nodes_of_a_store_have_the_same_locks(context: &Context<'_>) -> RuleResult {
+pub(super) async fn nodes_on_same_server_share_locks(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     let theirs = token("theirs");
     let other = context.subject.open().await;
     context.acquire(&name, &mine).await?;
-    refused(other.acquire(&name, &theirs, *MINUTE).await?)?;
-    granted(
+    expect_refused(other.acquire(&name, &theirs, *MINUTE).await?)?;
+    expect_granted(
         "a repeated acquire",
         other.acquire(&name, &mine, *MINUTE).await?,
     )?;
-    granted("an extension", other.extend(&name, &mine, *MINUTE).await?)?;
-    granted("a release", other.release(&name, &mine).await?)?;
+    expect_granted("an extension", other.extend(&name, &mine, *MINUTE).await?)?;
+    expect_granted("a release", other.release(&name, &mine).await?)?;
     context.expect_free(&name).await
 }
 
-pub(super) async fn nodes_of_one_store_have_the_same_id(context: &Context<'_>) -> RuleResult {
+pub(super) async fn nodes_on_same_server_share_id(context: &Context<'_>) -> RuleResult {
     let other = context.subject.open().await;
-    let id = identify(&context.node).await?;
-    let same = identify(&other).await?;
+    let id = fetch_server_id(&context.node).await?;
+    let same = fetch_server_id(&other).await?;
     ensure!(
         id == same,
         "two nodes on the same server report the IDs {id:?} and {same:?}."
     );
     context.sleep(Duration::from_millis(5)).await;
-    let later = identify(&context.node).await?;
+    let later = fetch_server_id(&context.node).await?;
     ensure!(
         id == later,
         "the server ID changed from {id:?} to {later:?}."
@@ -177,18 +178,18 @@ pub(super) async fn nodes_of_one_store_have_the_same_id(context: &Context<'_>) -
     id.map(drop).ok_or_else(unknown_id)
 }
 
-pub(super) async fn nodes_of_different_stores_have_different_ids(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn server_ids_are_unique(context: &Context<'_>) -> RuleResult {
     let other = context.subject.open_independent_node().await?;
-    let id = identify(&context.node).await?.ok_or_else(unknown_id)?;
-    let other = identify(&other).await?.ok_or_else(unknown_id)?;
+    let id = fetch_server_id(&context.node)
+        .await?
+        .ok_or_else(unknown_id)?;
+    let other = fetch_server_id(&other).await?.ok_or_else(unknown_id)?;
     ensure!(id != other, "two servers share the ID {id:?}.");
     Ok(())
 }
 
 /// Returns a node's server ID, which the node may only know after its first request.
-async fn identify(node: &Arc<dyn LockNode>) -> RuleResult<Option<ServerId>> {
+async fn fetch_server_id(node: &Arc<dyn LockNode>) -> RuleResult<Option<ServerId>> {
     let name = resource("identify");
     let mine = token("mine");
     node.acquire(&name, &mine, *MINUTE).await?;
@@ -197,5 +198,5 @@ async fn identify(node: &Arc<dyn LockNode>) -> RuleResult<Option<ServerId>> {
 }
 
 fn unknown_id() -> RuleFailure {
-    RuleFailure::NotApplicable("the node does not report a server ID".into())
+    RuleFailure::Skipped("the node does not report a server ID".into())
 }

@@ -6,12 +6,13 @@ use futures::future::try_join_all;
 use redlock_core::{Capability, Fence, KeyState, Moment, Resource, ResourceSet, Ttl, Vote};
 
 use super::context::{
-    ATTEMPTS, Context, HOUR, MINUTE, PRECISION, RuleFailure, RuleResult, ensure, granted, millis,
-    no_remaining_time, plausible, refused, resource, token, ttl,
+    Context, HOUR, MAX_ATTEMPTS, MINUTE, RuleFailure, RuleResult, TTL_TOLERANCE, ensure,
+    expect_granted, expect_plausible_ttl, expect_refused, millis, resource, token, ttl,
+    unknown_ttl,
 };
 use crate::NodeExt;
 
-pub(super) async fn a_free_resource_is_granted(context: &Context<'_>) -> RuleResult {
+pub(super) async fn acquire_grants_free_resource(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
@@ -19,19 +20,19 @@ pub(super) async fn a_free_resource_is_granted(context: &Context<'_>) -> RuleRes
     Ok(())
 }
 
-pub(super) async fn a_repeated_acquire_is_granted(context: &Context<'_>) -> RuleResult {
+pub(super) async fn retried_acquire_is_granted(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
     for _ in 0..2 {
         let vote = context.node.acquire(&name, &mine, *MINUTE).await?;
-        granted("a repeated acquire by the holder", vote)?;
+        expect_granted("a repeated acquire by the holder", vote)?;
     }
     context.expect_held(&name, &mine).await?;
     Ok(())
 }
 
-pub(super) async fn a_repeated_acquire_keeps_the_expiry(context: &Context<'_>) -> RuleResult {
+pub(super) async fn retried_acquire_keeps_expiry(context: &Context<'_>) -> RuleResult {
     let name = resource("shorter");
     let mine = token("mine");
     let start = context.now();
@@ -39,16 +40,16 @@ pub(super) async fn a_repeated_acquire_keeps_the_expiry(context: &Context<'_>) -
     context.node.acquire(&name, &mine, millis(1)).await?;
     context.sleep(Duration::from_millis(20)).await;
     if let Some(remaining) = context.expect_held(&name, &mine).await? {
-        let enough = MINUTE.get() / 2;
-        let passed = context.now().since(start);
+        let threshold = MINUTE.get() / 2;
+        let elapsed = context.now().since(start);
         ensure!(
-            remaining > enough || passed > enough,
+            remaining > threshold || elapsed > threshold,
             "{remaining:?} remained."
         );
     }
 
     let first = millis(300);
-    for attempt in 0..ATTEMPTS {
+    for attempt in 0..MAX_ATTEMPTS {
         let name = resource(format!("longer {attempt}"));
         let start = context.now();
         context.acquire_for(&name, &mine, first).await?;
@@ -65,18 +66,18 @@ pub(super) async fn a_repeated_acquire_keeps_the_expiry(context: &Context<'_>) -
     ))
 }
 
-pub(super) async fn an_acquire_of_a_held_lock_is_refused(context: &Context<'_>) -> RuleResult {
+pub(super) async fn acquire_refuses_held_lock(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let theirs = token("theirs");
     context.acquire(&name, &theirs).await?;
     for other in SIMILAR_TO_THEIRS {
-        refused(context.node.acquire(&name, &token(other), *MINUTE).await?)?;
+        expect_refused(context.node.acquire(&name, &token(other), *MINUTE).await?)?;
         context.expect_held(&name, &theirs).await?;
     }
     Ok(())
 }
 
-pub(super) async fn a_refusal_contains_the_remaining_time(context: &Context<'_>) -> RuleResult {
+pub(super) async fn refusal_includes_remaining_ttl(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let start = context.now();
     context.acquire(&name, &token("theirs")).await?;
@@ -84,11 +85,11 @@ pub(super) async fn a_refusal_contains_the_remaining_time(context: &Context<'_>)
         .node
         .acquire(&name, &token("mine"), millis(1))
         .await?;
-    let remaining = refused(vote)?.ok_or_else(no_remaining_time)?;
-    plausible(remaining, *MINUTE, context.now().since(start))
+    let remaining = expect_refused(vote)?.ok_or_else(unknown_ttl)?;
+    expect_plausible_ttl(remaining, *MINUTE, context.now().since(start))
 }
 
-pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> RuleResult {
+pub(super) async fn lock_lasts_for_full_ttl(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     for nanos in [1_000_000, 1_000_001, 20_000_000, 60_500_001] {
         let name = resource(format!("{nanos}"));
@@ -96,10 +97,10 @@ pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> Ru
         // Read the clock before sending the request, so that the TTL cannot start before `start`.
         let start = context.now();
         context.acquire_for(&name, &mine, ttl).await?;
-        let existed = context.wait_until_free(&name).await?.since(start);
+        let lifetime = context.wait_until_free(&name).await?.since(start);
         ensure!(
-            existed >= ttl.get(),
-            "a lock with a TTL of {:?} was gone after {existed:?}.",
+            lifetime >= ttl.get(),
+            "a lock with a TTL of {:?} was gone after {lifetime:?}.",
             ttl.get()
         );
     }
@@ -109,21 +110,21 @@ pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> Ru
     let start = context.now();
     context.acquire_for(&name, &mine, *HOUR).await?;
     match context.expect_held(&name, &mine).await? {
-        Some(remaining) => plausible(remaining, *HOUR, context.now().since(start)),
+        Some(remaining) => expect_plausible_ttl(remaining, *HOUR, context.now().since(start)),
         None => Ok(()),
     }
 }
 
-pub(super) async fn a_ttl_is_never_rounded_down(context: &Context<'_>) -> RuleResult {
+pub(super) async fn ttl_is_never_rounded_down(context: &Context<'_>) -> RuleResult {
     // Backends with one-second resolution often have a minimum TTL of one or two seconds, which
     // would mask the bug for shorter TTLs. The second TTL catches rounding to the nearest second.
     let checks = [2_999, 2_499]
-        .map(|ttl| staggered().map(|delay| check_lifetimes(context, millis(ttl), delay)));
+        .map(|ttl| staggered_delays().map(|delay| check_lifetimes(context, millis(ttl), delay)));
     try_join_all(checks.into_iter().flatten()).await?;
     Ok(())
 }
 
-pub(super) async fn a_small_extension_is_not_skipped(context: &Context<'_>) -> RuleResult {
+pub(super) async fn subsecond_extension_takes_effect(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     let ttl = millis(3_000);
     let check = async |delay, age| {
@@ -140,14 +141,14 @@ pub(super) async fn a_small_extension_is_not_skipped(context: &Context<'_>) -> R
     };
     // At these ages, the remaining time still looks like the full TTL when it is rounded up or to
     // the nearest second.
-    let checks = [800, 400].map(|age| staggered().map(|delay| check(delay, age)));
+    let checks = [800, 400].map(|age| staggered_delays().map(|delay| check(delay, age)));
     try_join_all(checks.into_iter().flatten()).await?;
     Ok(())
 }
 
 /// Returns delays that spread checks across one second. A single check can miss a bug if the
 /// server's clock has one-second resolution, or if expired keys are only deleted periodically.
-fn staggered() -> [Duration; 5] {
+fn staggered_delays() -> [Duration; 5] {
     [0, 200, 400, 600, 800].map(Duration::from_millis)
 }
 
@@ -178,7 +179,7 @@ async fn check_lifetimes(context: &Context<'_>, ttl: Ttl, delay: Duration) -> Ru
     }
     if node.info().supports(Capability::MultiLock) {
         keys.push((&first, context.now()));
-        node.acquire(both([first.clone(), second]), &mine, ttl)
+        node.acquire(pair([first.clone(), second]), &mine, ttl)
             .await?;
     }
     let checks = keys
@@ -202,22 +203,22 @@ pub(super) async fn expect_lifetime(
     context.sleep(middle.since(context.now())).await;
     while context.now().since(start) < ttl {
         let key = context.node.inspect(name).await?;
-        let existed = context.now().since(start);
+        let lifetime = context.now().since(start);
         ensure!(
-            key != KeyState::Free || existed >= ttl,
-            "the lock {:?} with a TTL of {ttl:?} was gone after {existed:?}.",
+            key != KeyState::Free || lifetime >= ttl,
+            "the lock {:?} with a TTL of {ttl:?} was gone after {lifetime:?}.",
             name.as_str()
         );
         // Poll more often toward the end, to catch a key that expires only slightly early.
-        let left = start.after(ttl).since(context.now());
+        let remaining = start.after(ttl).since(context.now());
         context
-            .sleep((left / 3).max(Duration::from_millis(5)))
+            .sleep((remaining / 3).max(Duration::from_millis(5)))
             .await;
     }
     Ok(())
 }
 
-pub(super) async fn a_lock_expires_after_its_ttl(context: &Context<'_>) -> RuleResult {
+pub(super) async fn lock_expires_after_ttl(context: &Context<'_>) -> RuleResult {
     for ttl in [1, 40] {
         let name = resource(format!("{ttl}"));
         context
@@ -228,14 +229,14 @@ pub(super) async fn a_lock_expires_after_its_ttl(context: &Context<'_>) -> RuleR
     Ok(())
 }
 
-pub(super) async fn the_longest_ttl_is_supported(context: &Context<'_>) -> RuleResult {
+pub(super) async fn max_ttl_is_supported(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     for extends in [false, true] {
         let name = resource(format!("{extends}"));
         let start = context.now();
         if extends {
             context.acquire(&name, &mine).await?;
-            granted(
+            expect_granted(
                 "an extension",
                 context.node.extend(&name, &mine, Ttl::MAX).await?,
             )?;
@@ -244,22 +245,22 @@ pub(super) async fn the_longest_ttl_is_supported(context: &Context<'_>) -> RuleR
         }
         context.sleep(Duration::from_millis(5)).await;
         if let Some(remaining) = context.expect_held(&name, &mine).await? {
-            plausible(remaining, Ttl::MAX, context.now().since(start))?;
+            expect_plausible_ttl(remaining, Ttl::MAX, context.now().since(start))?;
         }
     }
     Ok(())
 }
 
-pub(super) async fn an_extension_lengthens_the_lock(context: &Context<'_>) -> RuleResult {
-    extend_in_the_same_session(context).await?;
-    extend_in_another_session(context).await
+pub(super) async fn extend_postpones_expiry(context: &Context<'_>) -> RuleResult {
+    extend_on_same_connection(context).await?;
+    extend_on_other_connection(context).await
 }
 
-async fn extend_in_the_same_session(context: &Context<'_>) -> RuleResult {
+async fn extend_on_same_connection(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     let first = millis(500);
     let longer = millis(800);
-    for attempt in 0..ATTEMPTS {
+    for attempt in 0..MAX_ATTEMPTS {
         let name = resource(format!("{attempt}"));
         let start = context.now();
         context.acquire_for(&name, &mine, first).await?;
@@ -268,11 +269,11 @@ async fn extend_in_the_same_session(context: &Context<'_>) -> RuleResult {
         if vote == Vote::not_held() && context.now().since(start) >= first.get() {
             continue; // The machine was too slow.
         }
-        granted("an extension", vote)?;
-        let existed = context.wait_until_free(&name).await?.since(extended);
+        expect_granted("an extension", vote)?;
+        let lifetime = context.wait_until_free(&name).await?.since(extended);
         ensure!(
-            existed >= longer.get(),
-            "a lock extended to 800 ms was gone after {existed:?}."
+            lifetime >= longer.get(),
+            "a lock extended to 800 ms was gone after {lifetime:?}."
         );
         return Ok(());
     }
@@ -282,11 +283,11 @@ async fn extend_in_the_same_session(context: &Context<'_>) -> RuleResult {
 }
 
 /// A process that adopts a lock extends a key that another connection has set.
-async fn extend_in_another_session(context: &Context<'_>) -> RuleResult {
+async fn extend_on_other_connection(context: &Context<'_>) -> RuleResult {
     let other = context.subject.open().await;
     let mine = token("mine");
     let first = millis(500);
-    for attempt in 0..ATTEMPTS {
+    for attempt in 0..MAX_ATTEMPTS {
         let name = resource(format!("adopted {attempt}"));
         let start = context.now();
         context.acquire_for(&name, &mine, first).await?;
@@ -294,7 +295,7 @@ async fn extend_in_another_session(context: &Context<'_>) -> RuleResult {
         if vote == Vote::not_held() && context.now().since(start) >= first.get() {
             continue; // The machine was too slow.
         }
-        granted("an extension by another node", vote)?;
+        expect_granted("an extension by another node", vote)?;
         // No matter how the backend rounds, the original TTL has elapsed once this key expires.
         let later = resource("later");
         context.acquire_for(&later, &mine, millis(600)).await?;
@@ -310,20 +311,20 @@ async fn extend_in_another_session(context: &Context<'_>) -> RuleResult {
     ))
 }
 
-pub(super) async fn an_extension_never_shortens_the_lock(context: &Context<'_>) -> RuleResult {
+pub(super) async fn extend_never_shortens_ttl(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     let start = context.now();
     context.acquire(&name, &mine).await?;
-    for less in [1_000, 1] {
-        let vote = context.node.extend(&name, &mine, millis(less)).await?;
-        granted("a shorter extension", vote)?;
+    for shorter in [1_000, 1] {
+        let vote = context.node.extend(&name, &mine, millis(shorter)).await?;
+        expect_granted("a shorter extension", vote)?;
         context.sleep(Duration::from_millis(20)).await;
         if let Some(remaining) = context.expect_held(&name, &mine).await? {
-            let enough = MINUTE.get() / 2;
-            let passed = context.now().since(start);
+            let threshold = MINUTE.get() / 2;
+            let elapsed = context.now().since(start);
             ensure!(
-                remaining > enough || passed > enough,
+                remaining > threshold || elapsed > threshold,
                 "{remaining:?} remained."
             );
         }
@@ -350,7 +351,7 @@ pub(super) async fn an_extension_never_shortens_the_lock(context: &Context<'_>) 
     Ok(())
 }
 
-pub(super) async fn an_extension_never_creates_a_lock(context: &Context<'_>) -> RuleResult {
+pub(super) async fn extend_never_creates_lock(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     let vote = context.node.extend(&name, &mine, *MINUTE).await?;
@@ -361,12 +362,12 @@ pub(super) async fn an_extension_never_creates_a_lock(context: &Context<'_>) -> 
     context.expect_free(&name).await
 }
 
-pub(super) async fn an_extension_needs_the_holders_token(context: &Context<'_>) -> RuleResult {
+pub(super) async fn extend_requires_holder_token(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     let theirs = token("theirs");
     let name = resource("a minute");
     context.acquire(&name, &theirs).await?;
-    refused(context.node.extend(&name, &mine, *HOUR).await?)?;
+    expect_refused(context.node.extend(&name, &mine, *HOUR).await?)?;
     context.expect_held(&name, &theirs).await?;
 
     let name = resource("half a second");
@@ -376,7 +377,7 @@ pub(super) async fn an_extension_needs_the_holders_token(context: &Context<'_>) 
     Ok(())
 }
 
-pub(super) async fn an_expired_lock_cannot_be_extended(context: &Context<'_>) -> RuleResult {
+pub(super) async fn extend_refuses_expired_lock(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     context.acquire_for(&name, &mine, millis(5)).await?;
@@ -389,44 +390,44 @@ pub(super) async fn an_expired_lock_cannot_be_extended(context: &Context<'_>) ->
     context.expect_free(&name).await
 }
 
-pub(super) async fn an_extension_adds_no_expiry(context: &Context<'_>) -> RuleResult {
+pub(super) async fn extend_never_adds_expiry(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     context.subject.put_without_expiry(&name, &mine).await?;
-    granted(
+    expect_granted(
         "an extension",
         context.node.extend(&name, &mine, millis(5)).await?,
     )?;
     context.sleep(Duration::from_millis(30)).await;
     // Extend again to prove that the key still exists. `inspect` may not treat a key without an
     // expiry as a lock.
-    granted(
+    expect_granted(
         "a second extension",
         context.node.extend(&name, &mine, millis(5)).await?,
     )
 }
 
-pub(super) async fn a_released_lock_is_free(context: &Context<'_>) -> RuleResult {
+pub(super) async fn release_frees_lock(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
-    granted("a release", context.node.release(&name, &mine).await?)?;
+    expect_granted("a release", context.node.release(&name, &mine).await?)?;
     context.expect_free(&name).await?;
     context.acquire(&name, &token("theirs")).await
 }
 
-pub(super) async fn a_release_needs_the_holders_token(context: &Context<'_>) -> RuleResult {
+pub(super) async fn release_requires_holder_token(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let theirs = token("theirs");
     context.acquire(&name, &theirs).await?;
     for other in SIMILAR_TO_THEIRS {
-        refused(context.node.release(&name, &token(other)).await?)?;
+        expect_refused(context.node.release(&name, &token(other)).await?)?;
         context.expect_held(&name, &theirs).await?;
     }
     Ok(())
 }
 
-pub(super) async fn a_release_of_a_free_lock_is_refused(context: &Context<'_>) -> RuleResult {
+pub(super) async fn release_refuses_free_resource(context: &Context<'_>) -> RuleResult {
     let free = resource("free");
     let expired = resource("expired");
     let mine = token("mine");
@@ -442,7 +443,7 @@ pub(super) async fn a_release_of_a_free_lock_is_refused(context: &Context<'_>) -
     Ok(())
 }
 
-pub(super) async fn a_second_release_is_refused(context: &Context<'_>) -> RuleResult {
+pub(super) async fn second_release_is_refused(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
@@ -455,7 +456,7 @@ pub(super) async fn a_second_release_is_refused(context: &Context<'_>) -> RuleRe
     Ok(())
 }
 
-pub(super) async fn an_inspection_returns_the_token(context: &Context<'_>) -> RuleResult {
+pub(super) async fn inspect_returns_token(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     context.expect_free(&name).await?;
@@ -465,7 +466,7 @@ pub(super) async fn an_inspection_returns_the_token(context: &Context<'_>) -> Ru
     context.expect_free(&name).await
 }
 
-pub(super) async fn an_inspection_returns_the_remaining_time(context: &Context<'_>) -> RuleResult {
+pub(super) async fn inspect_returns_remaining_ttl(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
     let start = context.now();
@@ -473,14 +474,14 @@ pub(super) async fn an_inspection_returns_the_remaining_time(context: &Context<'
     let first = context
         .expect_held(&name, &mine)
         .await?
-        .ok_or_else(no_remaining_time)?;
-    plausible(first, *MINUTE, context.now().since(start))?;
-    context.sleep(PRECISION).await;
+        .ok_or_else(unknown_ttl)?;
+    expect_plausible_ttl(first, *MINUTE, context.now().since(start))?;
+    context.sleep(TTL_TOLERANCE).await;
     let second = context
         .expect_held(&name, &mine)
         .await?
-        .ok_or_else(no_remaining_time)?;
-    plausible(second, *MINUTE, context.now().since(start))?;
+        .ok_or_else(unknown_ttl)?;
+    expect_plausible_ttl(second, *MINUTE, context.now().since(start))?;
     ensure!(
         second < first,
         "the remaining TTL went from {first:?} to {second:?} in one second."
@@ -488,12 +489,14 @@ pub(super) async fn an_inspection_returns_the_remaining_time(context: &Context<'
     Ok(())
 }
 
-pub(super) async fn several_resources_are_inspected_in_order(context: &Context<'_>) -> RuleResult {
+pub(super) async fn inspect_all_returns_multiple_resources_in_order(
+    context: &Context<'_>,
+) -> RuleResult {
     let mine = token("mine");
     context.acquire(&resource("b"), &mine).await?;
     let keys = context
         .node
-        .inspect_all(&both(["a", "b"].map(resource)))
+        .inspect_all(&pair(["a", "b"].map(resource)))
         .await?;
     ensure!(
         matches!(&keys[..], [KeyState::Free, KeyState::Held { token, .. }] if *token == mine),
@@ -502,7 +505,7 @@ pub(super) async fn several_resources_are_inspected_in_order(context: &Context<'
     Ok(())
 }
 
-pub(super) async fn an_inspection_changes_nothing(context: &Context<'_>) -> RuleResult {
+pub(super) async fn inspect_has_no_side_effects(context: &Context<'_>) -> RuleResult {
     let free = resource("free");
     let name = resource("r");
     let mine = token("mine");
@@ -519,7 +522,7 @@ pub(super) async fn an_inspection_changes_nothing(context: &Context<'_>) -> Rule
     Ok(())
 }
 
-fn both(resources: [Resource; 2]) -> ResourceSet {
+fn pair(resources: [Resource; 2]) -> ResourceSet {
     ResourceSet::new(resources).expect("the set is not empty")
 }
 

@@ -12,25 +12,26 @@ use futures::FutureExt;
 use redlock_core::{NodeError, ResourceSet, Vote};
 
 use super::context::{
-    Context, HOUR, MINUTE, MOST_POLLS, RuleFailure, RuleResult, ensure, failed, granted,
-    no_remaining_time, plausible, poll_at_most, refused, resource, token, yield_now,
+    Context, HOUR, MAX_POLLS, MINUTE, RuleFailure, RuleResult, ensure, expect_error,
+    expect_granted, expect_plausible_ttl, expect_refused, poll_at_most, resource, token,
+    unknown_ttl, yield_now,
 };
 use crate::NodeExt;
 
-pub(super) async fn several_resources_are_acquired_together(context: &Context<'_>) -> RuleResult {
+pub(super) async fn multi_lock_acquires_every_resource(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
     let theirs = token("theirs");
     let all = set("abc");
-    granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
+    expect_granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
     for name in &all {
         context.expect_held(name, &mine).await?;
-        refused(node.acquire(name, &theirs, *MINUTE).await?)?;
-        granted(
+        expect_refused(node.acquire(name, &theirs, *MINUTE).await?)?;
+        expect_granted(
             "the extension of one resource",
             node.extend(name, &mine, *MINUTE).await?,
         )?;
-        granted(
+        expect_granted(
             "the release of one resource",
             node.release(name, &mine).await?,
         )?;
@@ -39,9 +40,7 @@ pub(super) async fn several_resources_are_acquired_together(context: &Context<'_
     Ok(())
 }
 
-pub(super) async fn several_resources_are_acquired_all_or_none(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn multi_lock_acquire_is_atomic(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
     let theirs = token("theirs");
@@ -49,8 +48,8 @@ pub(super) async fn several_resources_are_acquired_all_or_none(
     for taken in &all {
         let before = context.now();
         context.acquire(taken, &theirs).await?;
-        if let Some(remaining) = refused(node.acquire(&all, &mine, *MINUTE).await?)? {
-            plausible(remaining, *MINUTE, context.now().since(before))?;
+        if let Some(remaining) = expect_refused(node.acquire(&all, &mine, *MINUTE).await?)? {
+            expect_plausible_ttl(remaining, *MINUTE, context.now().since(before))?;
         }
         for free in all.iter().filter(|name| *name != taken) {
             context.expect_free(free).await?;
@@ -61,19 +60,17 @@ pub(super) async fn several_resources_are_acquired_all_or_none(
     Ok(())
 }
 
-pub(super) async fn a_repeated_acquire_of_several_keeps_their_expiry(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn retried_multi_lock_acquire_keeps_expiry(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
-    let some = set("ab");
+    let subset = set("ab");
     let all = set("abc");
-    granted("an acquire", node.acquire(&some, &mine, *MINUTE).await?)?;
-    granted(
+    expect_granted("an acquire", node.acquire(&subset, &mine, *MINUTE).await?)?;
+    expect_granted(
         "a repeated acquire",
-        node.acquire(&some, &mine, *HOUR).await?,
+        node.acquire(&subset, &mine, *HOUR).await?,
     )?;
-    granted(
+    expect_granted(
         "an acquire of more resources",
         node.acquire(&all, &mine, *HOUR).await?,
     )?;
@@ -81,23 +78,23 @@ pub(super) async fn a_repeated_acquire_of_several_keeps_their_expiry(
         let remaining = context
             .expect_held(name, &mine)
             .await?
-            .ok_or_else(no_remaining_time)?;
+            .ok_or_else(unknown_ttl)?;
         let is_first = remaining <= MINUTE.get() * 2;
         ensure!(
-            is_first == some.contains(name),
+            is_first == subset.contains(name),
             "{remaining:?} remained for {name:?}."
         );
     }
     Ok(())
 }
 
-pub(super) async fn an_extension_lengthens_all_resources(context: &Context<'_>) -> RuleResult {
+pub(super) async fn multi_lock_extends_every_resource(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
     let all = set("abc");
-    granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
+    expect_granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
     for (ttl, request) in [(*HOUR, "an extension"), (*MINUTE, "a shorter extension")] {
-        granted(request, node.extend(&all, &mine, ttl).await?)?;
+        expect_granted(request, node.extend(&all, &mine, ttl).await?)?;
         for name in &all {
             if let Some(remaining) = context.expect_held(name, &mine).await? {
                 let extended = remaining > HOUR.get() / 2;
@@ -111,29 +108,27 @@ pub(super) async fn an_extension_lengthens_all_resources(context: &Context<'_>) 
     Ok(())
 }
 
-pub(super) async fn several_resources_are_extended_all_or_none(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn multi_lock_extend_is_atomic(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
     let theirs = token("theirs");
     let all = set("abc");
-    for gap in &all {
+    for missing in &all {
         node.acquire(&all, &mine, *MINUTE).await?;
-        granted(
+        expect_granted(
             "the release of one resource",
-            node.release(gap, &mine).await?,
+            node.release(missing, &mine).await?,
         )?;
         let vote = node.extend(&all, &mine, *HOUR).await?;
         ensure!(
             vote == Vote::not_held(),
-            "with {gap:?} free, the response was {vote:?}."
+            "with {missing:?} free, the response was {vote:?}."
         );
-        context.expect_free(gap).await?;
-        context.acquire(gap, &theirs).await?;
-        refused(node.extend(&all, &mine, *HOUR).await?)?;
+        context.expect_free(missing).await?;
+        context.acquire(missing, &theirs).await?;
+        expect_refused(node.extend(&all, &mine, *HOUR).await?)?;
         for name in &all {
-            let holder = if name == gap { &theirs } else { &mine };
+            let holder = if name == missing { &theirs } else { &mine };
             if let Some(remaining) = context.expect_held(name, holder).await? {
                 let unchanged = remaining <= MINUTE.get() * 2;
                 ensure!(
@@ -142,21 +137,19 @@ pub(super) async fn several_resources_are_extended_all_or_none(
                 );
             }
         }
-        node.release(gap, &theirs).await?;
+        node.release(missing, &theirs).await?;
         node.release(&all, &mine).await?;
     }
     Ok(())
 }
 
-pub(super) async fn a_release_of_several_frees_those_that_are_held(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn multi_lock_release_frees_held_resources(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
     let theirs = token("theirs");
     let all = set("abc");
-    granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
-    granted("a release", node.release(&all, &mine).await?)?;
+    expect_granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
+    expect_granted("a release", node.release(&all, &mine).await?)?;
     let vote = node.release(&all, &mine).await?;
     ensure!(
         vote == Vote::not_held(),
@@ -166,7 +159,7 @@ pub(super) async fn a_release_of_several_frees_those_that_are_held(
         node.acquire(&all, &mine, *MINUTE).await?;
         node.release(other, &mine).await?;
         context.acquire(other, &theirs).await?;
-        refused(node.release(&all, &mine).await?)?;
+        expect_refused(node.release(&all, &mine).await?)?;
         for name in all.iter().filter(|name| *name != other) {
             context.expect_free(name).await?;
         }
@@ -176,7 +169,7 @@ pub(super) async fn a_release_of_several_frees_those_that_are_held(
     Ok(())
 }
 
-pub(super) async fn locks_with_a_common_resource_exclude_each_other(
+pub(super) async fn overlapping_multi_locks_are_mutually_exclusive(
     context: &Context<'_>,
 ) -> RuleResult {
     let nodes = [Arc::clone(&context.node), context.subject.open().await];
@@ -188,7 +181,7 @@ pub(super) async fn locks_with_a_common_resource_exclude_each_other(
         let letters = ["ab", "bc", "ca", "abc", "b"][number % 5];
         async move {
             let wanted = set(letters);
-            let mut most = 0;
+            let mut max_holders = 0;
             let mut grants = 0;
             let counts = || {
                 letters
@@ -200,7 +193,7 @@ pub(super) async fn locks_with_a_common_resource_exclude_each_other(
                 if node.acquire(&wanted, &mine, *MINUTE).await? == Vote::granted() {
                     grants += u32::from(wanted.len() > 1);
                     for count in counts() {
-                        most = most.max(count.fetch_add(1, Ordering::SeqCst) + 1);
+                        max_holders = max_holders.max(count.fetch_add(1, Ordering::SeqCst) + 1);
                     }
                     yield_now().await;
                     for count in counts() {
@@ -210,30 +203,34 @@ pub(super) async fn locks_with_a_common_resource_exclude_each_other(
                 }
                 yield_now().await;
             }
-            Ok::<_, NodeError>((most, grants))
+            Ok::<_, NodeError>((max_holders, grants))
         }
         .boxed()
     });
     let results = context.join_all(workers).await?;
     let results = results.into_iter().collect::<Result<Vec<_>, _>>()?;
-    let most = results.iter().map(|(most, _)| *most).max().unwrap_or(0);
+    let max_holders = results
+        .iter()
+        .map(|(max_holders, _)| *max_holders)
+        .max()
+        .unwrap_or(0);
     let grants: u32 = results.iter().map(|(_, grants)| grants).sum();
     ensure!(
-        most <= 1,
-        "{most} tokens held the same resource concurrently."
+        max_holders <= 1,
+        "{max_holders} tokens held the same resource concurrently."
     );
     ensure!(grants > 0, "no multi-resource acquire was granted.");
     Ok(())
 }
 
-pub(super) async fn names_of_several_resources_are_kept_apart(context: &Context<'_>) -> RuleResult {
+pub(super) async fn multi_lock_names_do_not_collide(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
     let theirs = token("theirs");
     let first = named(["{s}a", "{s}bc"]);
     let second = named(["{s}ab", "{s}c"]);
-    granted("an acquire", node.acquire(&first, &mine, *MINUTE).await?)?;
-    granted(
+    expect_granted("an acquire", node.acquire(&first, &mine, *MINUTE).await?)?;
+    expect_granted(
         "an acquire of other resources",
         node.acquire(&second, &theirs, *MINUTE).await?,
     )?;
@@ -245,17 +242,15 @@ pub(super) async fn names_of_several_resources_are_kept_apart(context: &Context<
     Ok(())
 }
 
-pub(super) async fn other_data_among_several_resources_is_an_error(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn multi_lock_fails_on_unrelated_data(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
     let all = set("abc");
-    let [first, foreign, last] = all.as_slice() else {
+    let [first, unrelated, last] = all.as_slice() else {
         return Ok(());
     };
-    context.subject.put_foreign(foreign).await?;
-    let before = context.subject.read_foreign(foreign).await?;
+    context.subject.put_unrelated_data(unrelated).await?;
+    let before = context.subject.read_unrelated_data(unrelated).await?;
     let acquired = node.acquire(&all, &mine, *MINUTE).await;
     ensure!(
         acquired.is_err(),
@@ -278,49 +273,47 @@ pub(super) async fn other_data_among_several_resources_is_an_error(
     for name in [first, last] {
         context.expect_free(name).await?;
     }
-    let found = context.subject.read_foreign(foreign).await?;
+    let found = context.subject.read_unrelated_data(unrelated).await?;
     ensure!(found == before, "the key was modified.");
     Ok(())
 }
 
-pub(super) async fn a_dropped_acquire_of_several_does_not_overtake_its_release(
+pub(super) async fn cancelled_multi_lock_acquire_never_runs_after_release(
     context: &Context<'_>,
 ) -> RuleResult {
     let node = &context.node;
     let all = set("abc");
-    for polls in 0..MOST_POLLS {
+    for polls in 0..MAX_POLLS {
         let mine = token(format!("{polls}"));
         let acquire = node.acquire(&all, &mine, *MINUTE);
-        let returned = poll_at_most(acquire, polls).await.transpose()?.is_some();
+        let completed = poll_at_most(acquire, polls).await.transpose()?.is_some();
         node.release(&all, &mine).await?;
         context.sleep(Duration::from_millis(50)).await;
         for name in &all {
             context.expect_free(name).await?;
         }
-        if returned {
+        if completed {
             return Ok(());
         }
     }
-    let how = format!("an acquire was still pending after {MOST_POLLS} polls.");
-    Err(RuleFailure::Violated(how))
+    let violation = format!("an acquire was still pending after {MAX_POLLS} polls.");
+    Err(RuleFailure::Violated(violation))
 }
 
-pub(super) async fn several_resources_on_an_unreachable_store_are_an_error(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn multi_lock_fails_when_unreachable(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
     let all = set("abc");
-    granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
+    expect_granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
     context.subject.make_unreachable().await?;
-    failed(node, "an acquire", node.acquire(&all, &mine, *MINUTE).await)?;
-    failed(
+    expect_error(node, "an acquire", node.acquire(&all, &mine, *MINUTE).await)?;
+    expect_error(
         node,
         "an extension",
         node.extend(&all, &mine, *MINUTE).await,
     )?;
-    failed(node, "a release", node.release(&all, &mine).await)?;
-    failed(
+    expect_error(node, "a release", node.release(&all, &mine).await)?;
+    expect_error(
         node,
         "a release with `notify`",
         node.release_and_notify(&all, &mine).await,

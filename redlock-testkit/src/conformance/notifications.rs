@@ -3,20 +3,22 @@
 use redlock_core::{Notification, Token, Vote};
 
 use super::{
-    context::{Context, MINUTE, RuleResult, ensure, granted, refused, resource, token},
+    context::{
+        Context, MINUTE, RuleResult, ensure, expect_granted, expect_refused, resource, token,
+    },
     multi_lock::set,
     subscriptions::{DeliveryBarrier, TestSubscriber},
 };
 use crate::NodeExt;
 
-pub(super) async fn a_release_with_notification_releases(context: &Context<'_>) -> RuleResult {
+pub(super) async fn release_with_notify_frees_lock(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let name = resource("r");
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
-    refused(node.release_and_notify(&name, &token("theirs")).await?)?;
+    expect_refused(node.release_and_notify(&name, &token("theirs")).await?)?;
     context.expect_held(&name, &mine).await?;
-    granted("a release", node.release_and_notify(&name, &mine).await?)?;
+    expect_granted("a release", node.release_and_notify(&name, &mine).await?)?;
     context.expect_free(&name).await?;
     let vote = node.release_and_notify(&name, &mine).await?;
     ensure!(
@@ -26,11 +28,11 @@ pub(super) async fn a_release_with_notification_releases(context: &Context<'_>) 
     Ok(())
 }
 
-pub(super) async fn a_release_notifies_subscribers(context: &Context<'_>) -> RuleResult {
+pub(super) async fn release_notifies_subscribers(context: &Context<'_>) -> RuleResult {
     let mut subscriber = TestSubscriber::new(&context.node, &resource("r")).await?;
     for mine in [token("mine"), token(b"\xff\0\r\n")] {
         acquire_and_release(context, &mine).await?;
-        calls_all(subscriber.next(context).await?)?;
+        expect_no_ticket(subscriber.next(context).await?)?;
     }
     if context.subject.notifies_only_on_request().is_err() {
         return Ok(());
@@ -45,7 +47,7 @@ pub(super) async fn a_release_notifies_subscribers(context: &Context<'_>) -> Rul
         .await
 }
 
-pub(super) async fn a_refused_release_notifies_nobody(context: &Context<'_>) -> RuleResult {
+pub(super) async fn refused_release_sends_no_notification(context: &Context<'_>) -> RuleResult {
     context.subject.notifies_only_on_request()?;
     let node = &context.node;
     let name = resource("r");
@@ -67,7 +69,9 @@ pub(super) async fn a_refused_release_notifies_nobody(context: &Context<'_>) -> 
         .await
 }
 
-pub(super) async fn a_silent_release_notifies_nobody(context: &Context<'_>) -> RuleResult {
+pub(super) async fn release_without_notify_sends_no_notification(
+    context: &Context<'_>,
+) -> RuleResult {
     context.subject.notifies_only_on_request()?;
     let name = resource("r");
     let mine = token("mine");
@@ -83,9 +87,7 @@ pub(super) async fn a_silent_release_notifies_nobody(context: &Context<'_>) -> R
     Ok(())
 }
 
-pub(super) async fn notifications_are_separate_for_each_resource(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn notifications_are_per_resource(context: &Context<'_>) -> RuleResult {
     context.subject.notifies_only_on_request()?;
     let names = [
         "a", "A", "b", "ab", "a*", "a?", "[ab]", "a[b", "a\\", "*", "{x}", "x", "{}", "a{b", "a}b",
@@ -124,14 +126,12 @@ pub(super) async fn all_subscribers_are_notified(context: &Context<'_>) -> RuleR
     }
     acquire_and_release(context, &mine).await?;
     for subscriber in &mut subscribers {
-        calls_all(subscriber.next(context).await?)?;
+        expect_no_ticket(subscriber.next(context).await?)?;
     }
     Ok(())
 }
 
-pub(super) async fn a_release_of_several_resources_notifies_for_each(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn multi_lock_release_notifies_each_resource(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
     let all = set("abc");
@@ -148,9 +148,9 @@ pub(super) async fn a_release_of_several_resources_notifies_for_each(
             .await?;
     }
     node.acquire(&all, &mine, *MINUTE).await?;
-    granted("a release", node.release_and_notify(&all, &mine).await?)?;
+    expect_granted("a release", node.release_and_notify(&all, &mine).await?)?;
     for subscriber in &mut subscribers {
-        calls_all(subscriber.next(context).await?)?;
+        expect_no_ticket(subscriber.next(context).await?)?;
         barrier
             .expect_nothing(context, subscriber, "one notification")
             .await?;
@@ -159,7 +159,7 @@ pub(super) async fn a_release_of_several_resources_notifies_for_each(
     node.acquire(&all, &mine, *MINUTE).await?;
     node.release(all.first(), &mine).await?;
     context.acquire(all.first(), &token("theirs")).await?;
-    refused(node.release_and_notify(&all, &mine).await?)?;
+    expect_refused(node.release_and_notify(&all, &mine).await?)?;
     for (name, subscriber) in all.iter().zip(&mut subscribers) {
         if name == all.first() {
             barrier
@@ -176,14 +176,14 @@ pub(super) async fn a_release_of_several_resources_notifies_for_each(
 async fn acquire_and_release(context: &Context<'_>, mine: &Token) -> RuleResult {
     let name = resource("r");
     context.acquire(&name, mine).await?;
-    granted(
+    expect_granted(
         "a release",
         context.node.release_and_notify(&name, mine).await?,
     )
 }
 
 /// Checks that a release notification carries no ticket, as expected when the queue is empty.
-fn calls_all(notification: Notification) -> RuleResult {
+fn expect_no_ticket(notification: Notification) -> RuleResult {
     ensure!(
         notification.next.is_none(),
         "without a queue, a release sent {notification:?}."

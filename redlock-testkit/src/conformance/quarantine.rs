@@ -7,38 +7,42 @@ use redlock_core::{
 };
 
 use super::context::{
-    ATTEMPTS, Context, RuleFailure, RuleResult, SLOWEST, ensure, granted, millis, resource, token,
+    Context, MAX_ATTEMPTS, RESPONSE_TIMEOUT, RuleFailure, RuleResult, ensure, expect_granted,
+    millis, resource, token,
 };
 use crate::NodeExt;
 
-pub(super) async fn nothing_is_granted_in_quarantine(context: &Context<'_>) -> RuleResult {
+pub(super) async fn acquire_fails_during_quarantine(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
-    let max_ttl = millis(MAX_TTL);
+    let max_ttl = millis(MAX_TTL_MILLIS);
     let mut attempts = 0;
     let (node, before, opened, remaining) = loop {
         let before = context.now();
         let node = context.subject.open_in_quarantine(max_ttl).await?;
         let opened = context.now();
-        let mut remaining = quarantined(node.acquire(&name, &mine, max_ttl).await);
+        let mut remaining = expect_quarantined(node.acquire(&name, &mine, max_ttl).await);
         if remaining.is_ok() && node.info().supports(Capability::Fencing) {
             let fenced = node
                 .acquire_fenced(&name, &mine, max_ttl, Fence::default())
                 .await;
-            remaining = quarantined(fenced).and(remaining);
+            remaining = expect_quarantined(fenced).and(remaining);
         }
         attempts += 1;
         // On a slow machine, the quarantine may have ended before the requests arrived.
         let is_late = context.now().since(before) >= max_ttl.get();
-        if remaining.is_ok() || !is_late || attempts == ATTEMPTS {
+        if remaining.is_ok() || !is_late || attempts == MAX_ATTEMPTS {
             break (node, before, opened, remaining?);
         }
     };
-    let whole = RestartPolicy::Quarantine { max_ttl }.quarantine(Drift::default());
-    let passed = context.now().since(before);
-    let plausible =
-        remaining <= whole + PRECISION && remaining + passed + PRECISION >= max_ttl.get();
-    ensure!(plausible, "a {whole:?} quarantine had {remaining:?} left.");
+    let duration = RestartPolicy::Quarantine { max_ttl }.quarantine(Drift::default());
+    let elapsed = context.now().since(before);
+    let plausible = remaining <= duration + UPTIME_TOLERANCE
+        && remaining + elapsed + UPTIME_TOLERANCE >= max_ttl.get();
+    ensure!(
+        plausible,
+        "a {duration:?} quarantine had {remaining:?} left."
+    );
     // A node in quarantine still executes releases.
     let vote = node.release(&name, &mine).await?;
     ensure!(
@@ -46,18 +50,18 @@ pub(super) async fn nothing_is_granted_in_quarantine(context: &Context<'_>) -> R
         "the response to a release was {vote:?}."
     );
 
-    let end = opened.after(whole + SLOWEST);
+    let deadline = opened.after(duration + RESPONSE_TIMEOUT);
     let vote = loop {
         match node.acquire(&name, &mine, max_ttl).await {
             Ok(vote) => break vote,
             Err(error) => ensure!(
-                error.kind() == FailureKind::Quarantined && context.now() < end,
-                "after a quarantine of {whole:?}, the error was: {error}."
+                error.kind() == FailureKind::Quarantined && context.now() < deadline,
+                "after a quarantine of {duration:?}, the error was: {error}."
             ),
         }
         context.sleep(Duration::from_millis(5)).await;
     };
-    granted("an acquire after the quarantine", vote)?;
+    expect_granted("an acquire after the quarantine", vote)?;
     let lasted = context.now().since(before);
     ensure!(
         lasted >= max_ttl.get(),
@@ -68,31 +72,32 @@ pub(super) async fn nothing_is_granted_in_quarantine(context: &Context<'_>) -> R
 
 /// The limit must apply even before a restart. Otherwise, an existing lock could outlast a later
 /// quarantine.
-pub(super) async fn a_ttl_longer_than_the_quarantine_is_rejected(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn ttl_above_quarantine_limit_is_rejected(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
-    let longer = millis(MAX_TTL + 1);
-    let node = context.subject.open_in_quarantine(millis(MAX_TTL)).await?;
-    rejected("an acquire", node.acquire(&name, &mine, longer).await)?;
-    rejected("an extension", node.extend(&name, &mine, longer).await)?;
+    let longer = millis(MAX_TTL_MILLIS + 1);
+    let node = context
+        .subject
+        .open_in_quarantine(millis(MAX_TTL_MILLIS))
+        .await?;
+    expect_rejected("an acquire", node.acquire(&name, &mine, longer).await)?;
+    expect_rejected("an extension", node.extend(&name, &mine, longer).await)?;
     if node.info().supports(Capability::Fencing) {
         let acquired = node
             .acquire_fenced(&name, &mine, longer, Fence::default())
             .await;
-        rejected("a fenced acquire", acquired)?;
+        expect_rejected("a fenced acquire", acquired)?;
     }
     Ok(())
 }
 
 /// Checks that an acquire failed because of the quarantine. Returns the remaining time.
-fn quarantined(response: Result<Vote, NodeError>) -> RuleResult<Duration> {
+fn expect_quarantined(response: Result<Vote, NodeError>) -> RuleResult<Duration> {
     let error = match response {
         Err(error) if error.kind() == FailureKind::Quarantined => error,
         other => {
-            let how = format!("the response to an acquire was {other:?}.");
-            return Err(RuleFailure::Violated(how));
+            let violation = format!("the response to an acquire was {other:?}.");
+            return Err(RuleFailure::Violated(violation));
         }
     };
     let delivery = error.delivery();
@@ -106,19 +111,19 @@ fn quarantined(response: Result<Vote, NodeError>) -> RuleResult<Duration> {
     error.quarantine().ok_or_else(unknown)
 }
 
-fn rejected(request: &str, response: Result<Vote, NodeError>) -> RuleResult {
+fn expect_rejected(request: &str, response: Result<Vote, NodeError>) -> RuleResult {
     let rejected = response
         .as_ref()
         .is_err_and(|error| error.kind() == FailureKind::Misconfigured);
     ensure!(
         rejected,
-        "the response to {request} with a TTL above {MAX_TTL} ms was {response:?}."
+        "the response to {request} with a TTL above {MAX_TTL_MILLIS} ms was {response:?}."
     );
     Ok(())
 }
 
 /// The longest TTL that the node accepts, in milliseconds.
-const MAX_TTL: u64 = 200;
+const MAX_TTL_MILLIS: u64 = 200;
 
 /// Servers report their uptime in whole seconds.
-const PRECISION: Duration = Duration::from_millis(1_010);
+const UPTIME_TOLERANCE: Duration = Duration::from_millis(1_010);

@@ -10,26 +10,24 @@ use redlock_core::{
 
 use super::{
     context::{
-        Context, HOUR, MINUTE, RuleResult, ensure, granted, millis, plausible, refused, resource,
-        token,
+        Context, HOUR, MINUTE, RuleResult, ensure, expect_granted, expect_plausible_ttl,
+        expect_refused, millis, resource, token,
     },
-    fencing::ahead_of_the_clock,
+    fencing::fence_ahead_of_clock,
     locks::expect_lifetime,
     multi_lock::set,
     subscriptions::TestSubscriber,
 };
 use crate::NodeExt;
 
-pub(super) async fn a_release_reserves_the_lock_for_the_smallest_ticket(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn release_reserves_lock_for_lowest_ticket(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     // All these tickets have the same ID.
     let mut subscriber = subscribe_if_supported(context, &name, ticket(2)).await?;
-    line_up(context, &[10, 2, 9, 2]).await?;
+    hold_and_enqueue(context, &[10, 2, 9, 2]).await?;
     let mut holder = token("holder");
     for number in [2, 9, 10] {
-        granted(
+        expect_granted(
             "a release",
             context.node.release_and_notify(&name, &holder).await?,
         )?;
@@ -41,7 +39,7 @@ pub(super) async fn a_release_reserves_the_lock_for_the_smallest_ticket(
             );
         }
         expect_reserved(context, &name, number).await?;
-        granted(
+        expect_granted(
             "a claim",
             acquire(context, &name, ticket(number)).await?.vote,
         )?;
@@ -51,7 +49,7 @@ pub(super) async fn a_release_reserves_the_lock_for_the_smallest_ticket(
     context.expect_free(&name).await
 }
 
-pub(super) async fn all_waiters_are_notified_after_a_throttle_interval(
+pub(super) async fn handoff_is_broadcast_after_throttle_interval(
     context: &Context<'_>,
 ) -> RuleResult {
     let name = resource("r");
@@ -60,7 +58,7 @@ pub(super) async fn all_waiters_are_notified_after_a_throttle_interval(
     other.next(context).await?;
     context.sleep(Notification::THROTTLE_INTERVAL * 2).await;
     // A waiter that joins the queue does not prolong the throttle interval.
-    refused(acquire(context, &name, ticket(4)).await?.vote)?;
+    expect_refused(acquire(context, &name, ticket(4)).await?.vote)?;
     context.node.leave_queue(&(&name).into(), ticket(1)).await?;
     let next = other.next(context).await?.next;
     ensure!(
@@ -70,7 +68,7 @@ pub(super) async fn all_waiters_are_notified_after_a_throttle_interval(
     Ok(())
 }
 
-pub(super) async fn a_reservation_is_not_a_lock(context: &Context<'_>) -> RuleResult {
+pub(super) async fn reservation_is_not_a_lock(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let name = reserve(context, &[1]).await?;
     let without_ticket = node.acquire(&name, &token("theirs"), *MINUTE).await?;
@@ -78,10 +76,10 @@ pub(super) async fn a_reservation_is_not_a_lock(context: &Context<'_>) -> RuleRe
         without_ticket,
         acquire(context, &name, ticket(2)).await?.vote,
     ] {
-        let is_named = matches!(vote, Vote::Refused(Refusal::HeldByAnother { holder, remaining: Some(_), .. })
+        let identifies_ticket = matches!(vote, Vote::Refused(Refusal::HeldByAnother { holder, remaining: Some(_), .. })
             if holder == Some(ticket(1).fingerprint()));
         ensure!(
-            is_named,
+            identifies_ticket,
             "the response to an acquire of a reserved resource was {vote:?}."
         );
     }
@@ -96,8 +94,8 @@ pub(super) async fn a_reservation_is_not_a_lock(context: &Context<'_>) -> RuleRe
     expect_reserved(context, &name, 1).await
 }
 
-pub(super) async fn a_refusal_contains_the_highest_number(context: &Context<'_>) -> RuleResult {
-    let name = line_up(context, &[7, 3]).await?;
+pub(super) async fn refusal_includes_highest_ticket(context: &Context<'_>) -> RuleResult {
+    let name = hold_and_enqueue(context, &[7, 3]).await?;
     let operation = Operation::Acquire {
         ttl: *MINUTE,
         fence: None,
@@ -118,13 +116,13 @@ pub(super) async fn a_refusal_contains_the_highest_number(context: &Context<'_>)
     Ok(())
 }
 
-pub(super) async fn a_claim_gets_the_whole_ttl(context: &Context<'_>) -> RuleResult {
+pub(super) async fn claim_gets_full_ttl(context: &Context<'_>) -> RuleResult {
     let name = reserve(context, &[1, 2]).await?;
     let first = token(ticket(1).to_string());
     let start = context.now();
-    granted("a claim", acquire(context, &name, ticket(1)).await?.vote)?;
+    expect_granted("a claim", acquire(context, &name, ticket(1)).await?.vote)?;
     if let Some(remaining) = context.expect_held(&name, &first).await? {
-        plausible(remaining, *HOUR, context.now().since(start))?;
+        expect_plausible_ttl(remaining, *HOUR, context.now().since(start))?;
     }
 
     // The remaining time is too coarse to show a TTL that was rounded down.
@@ -133,14 +131,14 @@ pub(super) async fn a_claim_gets_the_whole_ttl(context: &Context<'_>) -> RuleRes
     let operation = Operation::Acquire { ttl, fence: None };
     let claim = Request::new(&name, token("second"), operation).with_ticket(ticket(2));
     let start = context.now();
-    granted("a claim", context.node.call(&claim).await?.vote)?;
+    expect_granted("a claim", context.node.call(&claim).await?.vote)?;
     expect_lifetime(context, &name, start, ttl).await
 }
 
-pub(super) async fn a_claim_increments_the_counter(context: &Context<'_>) -> RuleResult {
+pub(super) async fn claim_increases_counter(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let name = resource("r");
-    let ahead = ahead_of_the_clock(context).await?;
+    let ahead = fence_ahead_of_clock(context).await?;
     let first = node
         .acquire_fenced(&name, &token("holder"), *MINUTE, ahead)
         .await?;
@@ -149,7 +147,7 @@ pub(super) async fn a_claim_increments_the_counter(context: &Context<'_>) -> Rul
         fence: Some(Fence::default()),
     };
     let claim = Request::new(&name, token("next"), operation).with_ticket(ticket(1));
-    refused(node.call(&claim).await?.vote)?;
+    expect_refused(node.call(&claim).await?.vote)?;
     node.release_and_notify(&name, &token("holder")).await?;
     expect_reserved(context, &name, 1).await?;
     let second = node.call(&claim).await?.vote;
@@ -162,9 +160,9 @@ pub(super) async fn a_claim_increments_the_counter(context: &Context<'_>) -> Rul
     Ok(())
 }
 
-pub(super) async fn a_smaller_ticket_takes_over_a_reservation(context: &Context<'_>) -> RuleResult {
+pub(super) async fn lower_ticket_takes_over_reservation(context: &Context<'_>) -> RuleResult {
     let name = reserve(context, &[5]).await?;
-    granted(
+    expect_granted(
         "a claim with a smaller ticket",
         acquire(context, &name, ticket(4)).await?.vote,
     )?;
@@ -175,9 +173,9 @@ pub(super) async fn a_smaller_ticket_takes_over_a_reservation(context: &Context<
     expect_reserved(context, &name, 5).await
 }
 
-pub(super) async fn an_expired_reservation_clears_the_queue(context: &Context<'_>) -> RuleResult {
-    let name = line_up(context, &[2, 3, 4]).await?;
-    refused(
+pub(super) async fn expired_reservation_clears_queue(context: &Context<'_>) -> RuleResult {
+    let name = hold_and_enqueue(context, &[2, 3, 4]).await?;
+    expect_refused(
         acquire(
             context,
             &name,
@@ -191,14 +189,14 @@ pub(super) async fn an_expired_reservation_clears_the_queue(context: &Context<'_
         .release_and_notify(&name, &token("holder"))
         .await?;
     context.wait_until_free(&name).await?;
-    granted(
+    expect_granted(
         "an acquire of a free resource",
         acquire(context, &name, ticket(3)).await?.vote,
     )?;
     expect_length(context, &name, 0).await
 }
 
-pub(super) async fn leaving_passes_the_reservation_on(context: &Context<'_>) -> RuleResult {
+pub(super) async fn leave_queue_hands_off_reservation(context: &Context<'_>) -> RuleResult {
     let name = reserve(context, &[1, 2, 3]).await?;
     let node = &context.node;
     let names = ResourceSet::from(&name);
@@ -226,15 +224,15 @@ pub(super) async fn leaving_passes_the_reservation_on(context: &Context<'_>) -> 
     context.expect_free(&name).await
 }
 
-pub(super) async fn a_release_with_a_ticket_puts_it_back(context: &Context<'_>) -> RuleResult {
-    let name = line_up(context, &[2]).await?;
+pub(super) async fn release_enqueues_its_ticket(context: &Context<'_>) -> RuleResult {
+    let name = hold_and_enqueue(context, &[2]).await?;
     let release = Request::new(&name, token("holder"), Operation::Release { notify: true });
     context.node.call(&release.with_ticket(ticket(1))).await?;
     expect_reserved(context, &name, 1).await?;
     expect_length(context, &name, 1).await
 }
 
-pub(super) async fn a_full_queue_keeps_the_smallest_tickets(context: &Context<'_>) -> RuleResult {
+pub(super) async fn full_queue_keeps_lowest_tickets(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     // On a slow backend, filling the queue can take longer than the usual TTL.
     context.acquire_for(&name, &token("holder"), *HOUR).await?;
@@ -261,35 +259,33 @@ pub(super) async fn a_full_queue_keeps_the_smallest_tickets(context: &Context<'_
     Ok(())
 }
 
-pub(super) async fn a_ticket_waits_for_each_of_several_resources(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn multi_lock_ticket_joins_each_queue(context: &Context<'_>) -> RuleResult {
     let all = set("ab");
     let holder = token("holder");
     for name in &all {
         context.acquire(name, &holder).await?;
     }
     for name in &all {
-        refused(acquire(context, &all, ticket(1)).await?.vote)?;
+        expect_refused(acquire(context, &all, ticket(1)).await?.vote)?;
         context.node.release_and_notify(name, &holder).await?;
         expect_reserved(context, all.first(), 1).await?;
     }
-    granted("a claim", acquire(context, &all, ticket(1)).await?.vote)?;
+    expect_granted("a claim", acquire(context, &all, ticket(1)).await?.vote)?;
     for name in &all {
         expect_length(context, name, 0).await?;
     }
     // A ticket that waits for one resource joins no other queue.
-    refused(acquire(context, all.first(), ticket(2)).await?.vote)?;
-    refused(acquire(context, &all, ticket(2)).await?.vote)?;
+    expect_refused(acquire(context, all.first(), ticket(2)).await?.vote)?;
+    expect_refused(acquire(context, &all, ticket(2)).await?.vote)?;
     for (name, length) in all.iter().zip([1, 0]) {
         expect_length(context, name, length).await?;
     }
     Ok(())
 }
 
-pub(super) async fn a_reset_clears_the_queue(context: &Context<'_>) -> RuleResult {
+pub(super) async fn reset_clears_queue(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
-    let name = line_up(context, &[1, 2]).await?;
+    let name = hold_and_enqueue(context, &[1, 2]).await?;
     let waiting = list_waiting(context).await?;
     ensure!(
         waiting == [Some(2)],
@@ -343,19 +339,19 @@ async fn acquire(
 }
 
 /// Acquires `r` with the token `holder`, then enqueues tickets with the given numbers.
-async fn line_up(context: &Context<'_>, numbers: &[u64]) -> RuleResult<Resource> {
+async fn hold_and_enqueue(context: &Context<'_>, numbers: &[u64]) -> RuleResult<Resource> {
     let name = resource("r");
     context.acquire(&name, &token("holder")).await?;
     for number in numbers {
-        refused(acquire(context, &name, ticket(*number)).await?.vote)?;
+        expect_refused(acquire(context, &name, ticket(*number)).await?.vote)?;
     }
     Ok(name)
 }
 
-/// Like [`line_up`], but the holder then releases the lock.
+/// Like [`hold_and_enqueue`], but the holder then releases the lock.
 async fn reserve(context: &Context<'_>, numbers: &[u64]) -> RuleResult<Resource> {
-    let name = line_up(context, numbers).await?;
-    granted(
+    let name = hold_and_enqueue(context, numbers).await?;
+    expect_granted(
         "a release",
         context
             .node

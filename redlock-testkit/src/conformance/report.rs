@@ -1,26 +1,26 @@
 use std::fmt;
 
-use super::{Finding, Rule, Subject, check};
+use super::{Outcome, Rule, Subject, check};
 
 /// The results of checking every rule against one or more subjects.
 ///
 /// The `Display` implementation prints a Markdown table with one row per rule and one column per
-/// subject, followed by an explanation of every result other than `holds`.
+/// subject, followed by an explanation of every result other than `passed`.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    columns: Vec<(String, Vec<Finding>)>,
+    columns: Vec<(String, Vec<Outcome>)>,
 }
 
 impl Report {
     /// Checks every rule, calling `subject` to create a fresh subject for each one.
-    pub async fn of<S: Subject>(name: impl Into<String>, subject: impl AsyncFn() -> S) -> Self {
-        let mut findings = Vec::new();
+    pub async fn run<S: Subject>(name: impl Into<String>, subject: impl AsyncFn() -> S) -> Self {
+        let mut outcomes = Vec::new();
         for rule in Rule::ALL {
             let subject = subject().await;
-            findings.push(check(*rule, &subject).await);
+            outcomes.push(check(*rule, &subject).await);
         }
         Self {
-            columns: vec![(name.into(), findings)],
+            columns: vec![(name.into(), outcomes)],
         }
     }
 
@@ -33,62 +33,67 @@ impl Report {
 
     /// Returns `true` if no subject violates a rule.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
-        self.findings()
-            .all(|(_, _, finding)| !matches!(finding, Finding::Broken(_)))
+    pub fn passed(&self) -> bool {
+        self.outcomes()
+            .all(|(_, _, outcome)| !matches!(outcome, Outcome::Failed(_)))
     }
 
-    /// Returns an iterator over all findings, each with its subject's name and its rule.
-    pub fn findings(&self) -> impl Iterator<Item = (&str, Rule, &Finding)> {
-        self.columns.iter().flat_map(|(name, findings)| {
+    /// Returns an iterator over all outcomes, each with its subject's name and its rule.
+    pub fn outcomes(&self) -> impl Iterator<Item = (&str, Rule, &Outcome)> {
+        self.columns.iter().flat_map(|(name, outcomes)| {
             Rule::ALL
                 .iter()
-                .zip(findings)
-                .map(|(rule, finding)| (name.as_str(), *rule, finding))
+                .zip(outcomes)
+                .map(|(rule, outcome)| (name.as_str(), *rule, outcome))
         })
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let first = Rule::ALL
+        let rule_width = Rule::ALL
             .iter()
             .map(|rule| rule.name().len())
             .max()
             .unwrap_or(0);
-        write!(f, "| {:first$} |", "rule")?;
+        write!(f, "| {:rule_width$} |", "rule")?;
         for (name, _) in &self.columns {
-            write!(f, " {name:WIDTH$} |")?;
+            write!(f, " {name:MIN_COLUMN_WIDTH$} |")?;
         }
-        write!(f, "\n|{:-<1$}|", "", first + 2)?;
+        write!(f, "\n|{:-<1$}|", "", rule_width + 2)?;
         for (name, _) in &self.columns {
-            write!(f, "{:-<1$}|", "", name.chars().count().max(WIDTH) + 2)?;
+            write!(
+                f,
+                "{:-<1$}|",
+                "",
+                name.chars().count().max(MIN_COLUMN_WIDTH) + 2
+            )?;
         }
         for (index, rule) in Rule::ALL.iter().enumerate() {
-            write!(f, "\n| {:first$} |", rule.name())?;
-            for (name, findings) in &self.columns {
-                let width = name.chars().count().max(WIDTH);
+            write!(f, "\n| {:rule_width$} |", rule.name())?;
+            for (name, outcomes) in &self.columns {
+                let width = name.chars().count().max(MIN_COLUMN_WIDTH);
                 write!(
                     f,
                     " {:width$} |",
-                    findings.get(index).map_or("", Finding::word)
+                    outcomes.get(index).map_or("", Outcome::label)
                 )?;
             }
         }
-        for (name, rule, finding) in self.findings() {
-            match finding {
-                Finding::Holds => {}
-                Finding::Broken(how) => {
+        for (name, rule, outcome) in self.outcomes() {
+            match outcome {
+                Outcome::Passed => {}
+                Outcome::Failed(violation) => {
                     write!(
                         f,
-                        "\n* {name}: {} is broken: {}",
+                        "\n* {name}: {} failed: {}",
                         rule.name(),
                         rule.description()
                     )?;
-                    write!(f, " Violation: {how}")?;
+                    write!(f, " Violation: {violation}")?;
                 }
-                Finding::NotApplicable(why) => {
-                    write!(f, "\n* {name}: {} is not applicable: {why}.", rule.name())?;
+                Outcome::Skipped(reason) => {
+                    write!(f, "\n* {name}: {} was skipped: {reason}.", rule.name())?;
                 }
             }
         }
@@ -96,14 +101,14 @@ impl fmt::Display for Report {
     }
 }
 
-impl Finding {
-    const fn word(&self) -> &'static str {
+impl Outcome {
+    const fn label(&self) -> &'static str {
         match self {
-            Self::Holds => "holds",
-            Self::Broken(_) => "BROKEN",
-            Self::NotApplicable(_) => "n/a",
+            Self::Passed => "passed",
+            Self::Failed(_) => "FAILED",
+            Self::Skipped(_) => "skipped",
         }
     }
 }
 
-const WIDTH: usize = "BROKEN".len();
+const MIN_COLUMN_WIDTH: usize = "skipped".len();

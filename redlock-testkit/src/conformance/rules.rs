@@ -6,16 +6,16 @@ use redlock_core::Capability;
 use super::{
     Subject, admin, concurrency,
     context::{Context, RuleFailure, RuleResult},
-    errors, fencing, identity, locks, multi_lock, notifications, quarantine, queue, subscriptions,
-    turns,
+    errors, fencing, identity, locks, multi_lock, mutual_exclusion, notifications, quarantine,
+    queue, subscriptions,
 };
 
 /// A single requirement of the [`LockNode`](redlock_core::LockNode) contract.
 #[derive(Clone, Copy)]
 pub struct Rule {
     name: &'static str,
-    /// The capabilities and scenarios that the rule requires, as spelled in a `lacking` list.
-    pub(super) needs: &'static [&'static str],
+    /// The capabilities and scenarios that the rule requires, as spelled in a `skip` list.
+    pub(super) requirements: &'static [&'static str],
     description: &'static str,
     check: for<'a> fn(&'a Context<'a>) -> BoxFuture<'a, RuleResult>,
 }
@@ -23,13 +23,13 @@ pub struct Rule {
 /// The result of checking a [`Rule`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Finding {
+pub enum Outcome {
     /// The node satisfies the rule.
-    Holds,
+    Passed,
     /// The node violates the rule. The string describes what it did instead.
-    Broken(String),
+    Failed(String),
     /// The rule can't be checked against this subject. The string explains why.
-    NotApplicable(String),
+    Skipped(String),
 }
 
 impl Rule {
@@ -53,7 +53,7 @@ impl Rule {
 
     /// Returns the capabilities that a node must support for this rule to apply.
     fn capabilities(self) -> impl Iterator<Item = Capability> {
-        self.needs.iter().filter_map(|word| match *word {
+        self.requirements.iter().filter_map(|entry| match *entry {
             "multi_lock" => Some(Capability::MultiLock),
             "fencing" => Some(Capability::Fencing),
             "notifications" => Some(Capability::Notifications),
@@ -63,10 +63,10 @@ impl Rule {
         })
     }
 
-    /// Returns `true` if an entry in the `lacking` list covers this rule, either by name or through
+    /// Returns `true` if an entry in the `skip` list covers this rule, either by name or through
     /// one of its requirements.
-    pub(super) fn is_meant_by(self, word: &str) -> bool {
-        word == self.name || self.needs.contains(&word)
+    pub(super) fn matches(self, entry: &str) -> bool {
+        entry == self.name || self.requirements.contains(&entry)
     }
 }
 
@@ -78,31 +78,33 @@ impl fmt::Debug for Rule {
 
 /// Checks a single rule. Use a fresh subject for each call.
 ///
-/// The rule counts as broken if its check takes longer than five minutes on the subject's clock.
+/// The rule fails if its check takes longer than five minutes on the subject's clock.
 ///
 /// # Cancel safety
 ///
 /// Dropping the future may leave locks behind on the subject's server.
-pub async fn check(rule: Rule, subject: &dyn Subject) -> Finding {
+pub async fn check(rule: Rule, subject: &dyn Subject) -> Outcome {
     let check = async {
         let context = Context::new(subject).await;
         if let Some(missing) = rule
             .capabilities()
-            .find(|needed| !context.node.info().supports(*needed))
+            .find(|required| !context.node.info().supports(*required))
         {
-            return Err(RuleFailure::NotApplicable(format!(
+            return Err(RuleFailure::Skipped(format!(
                 "the node does not support {missing:?}"
             )));
         }
         (rule.check)(&context).await
     };
     let runtime = subject.runtime();
-    let timeout = runtime.sleep_until(runtime.now().after(TIMEOUT));
+    let timeout = runtime.sleep_until(runtime.now().after(CHECK_TIMEOUT));
     match future::select(Box::pin(check), timeout).await {
-        Either::Left((Ok(()), _)) => Finding::Holds,
-        Either::Left((Err(RuleFailure::Violated(how)), _)) => Finding::Broken(how),
-        Either::Left((Err(RuleFailure::NotApplicable(why)), _)) => Finding::NotApplicable(why),
-        Either::Right(_) => Finding::Broken(format!("the check timed out after {TIMEOUT:?}.")),
+        Either::Left((Ok(()), _)) => Outcome::Passed,
+        Either::Left((Err(RuleFailure::Violated(violation)), _)) => Outcome::Failed(violation),
+        Either::Left((Err(RuleFailure::Skipped(reason)), _)) => Outcome::Skipped(reason),
+        Either::Right(_) => {
+            Outcome::Failed(format!("the check timed out after {CHECK_TIMEOUT:?}."))
+        }
     }
 }
 
@@ -112,65 +114,65 @@ pub async fn check(rule: Rule, subject: &dyn Subject) -> Finding {
 macro_rules! conformance_rules {
     ({ $($then:tt)* } $input:tt) => {
         $($then)*! { $input
-            a_free_resource_is_granted in locks []:
+            acquire_grants_free_resource in locks []:
                 "Acquiring a free resource succeeds.";
-            a_repeated_acquire_is_granted in locks []:
+            retried_acquire_is_granted in locks []:
                 "Retrying an acquire with the holder's token succeeds, because the first response may have been lost.";
-            a_repeated_acquire_keeps_the_expiry in locks []:
+            retried_acquire_keeps_expiry in locks []:
                 "Retrying an acquire does not change the expiry.";
-            an_acquire_of_a_held_lock_is_refused in locks []:
+            acquire_refuses_held_lock in locks []:
                 "Acquiring a held lock with a different token is refused, and the holder keeps the lock.";
-            a_refusal_contains_the_remaining_time in locks []:
+            refusal_includes_remaining_ttl in locks []:
                 "A refusal includes the lock's remaining TTL.";
-            a_lock_exists_for_its_whole_ttl in locks []:
+            lock_lasts_for_full_ttl in locks []:
                 "A lock exists for at least its TTL.";
-            a_ttl_is_never_rounded_down in locks []:
+            ttl_is_never_rounded_down in locks []:
                 "TTLs are never rounded down, even on a backend with one-second resolution.";
-            a_small_extension_is_not_skipped in locks []:
+            subsecond_extension_takes_effect in locks []:
                 "An extension takes effect even if it adds less than a second.";
-            a_lock_expires_after_its_ttl in locks []:
+            lock_expires_after_ttl in locks []:
                 "A lock expires unless it is extended.";
-            the_longest_ttl_is_supported in locks []:
+            max_ttl_is_supported in locks []:
                 "The maximum TTL is neither shortened nor truncated.";
-            an_extension_lengthens_the_lock in locks []:
+            extend_postpones_expiry in locks []:
                 "An extended lock lasts for at least the new TTL, whichever connection extended it.";
-            an_extension_never_shortens_the_lock in locks []:
+            extend_never_shortens_ttl in locks []:
                 "Extending with a shorter TTL succeeds but does not change the expiry.";
-            an_extension_never_creates_a_lock in locks []:
+            extend_never_creates_lock in locks []:
                 "Extending a free resource is refused as not held and does not create a key.";
-            an_extension_needs_the_holders_token in locks []:
+            extend_requires_holder_token in locks []:
                 "Extending with a different token is refused and does not change the expiry.";
-            an_expired_lock_cannot_be_extended in locks []:
+            extend_refuses_expired_lock in locks []:
                 "Extending an expired lock is refused as not held.";
-            an_extension_adds_no_expiry in locks []:
+            extend_never_adds_expiry in locks []:
                 "Extending a lock that has no expiry succeeds without adding one.";
-            a_released_lock_is_free in locks []:
+            release_frees_lock in locks []:
                 "After a release, the resource is free.";
-            a_release_needs_the_holders_token in locks []:
+            release_requires_holder_token in locks []:
                 "Releasing with a different token is refused, and the holder keeps the lock.";
-            a_release_of_a_free_lock_is_refused in locks []:
+            release_refuses_free_resource in locks []:
                 "Releasing a free resource is refused as not held, rather than failing with an error.";
-            a_second_release_is_refused in locks []:
+            second_release_is_refused in locks []:
                 "Releasing a lock a second time is refused as not held.";
-            an_inspection_returns_the_token in locks []:
+            inspect_returns_token in locks []:
                 "`inspect` returns the holder's token or reports that the resource is free.";
-            an_inspection_returns_the_remaining_time in locks []:
+            inspect_returns_remaining_ttl in locks []:
                 "`inspect` returns the lock's remaining TTL.";
-            several_resources_are_inspected_in_order in locks []:
+            inspect_all_returns_multiple_resources_in_order in locks []:
                 "`inspect_all` returns the state of each resource, in order.";
-            an_inspection_changes_nothing in locks []:
+            inspect_has_no_side_effects in locks []:
                 "`inspect` changes neither the holder nor the expiry.";
-            one_of_many_concurrent_acquires_is_granted in concurrency []:
+            concurrent_acquires_have_one_winner in concurrency []:
                 "Exactly one of many concurrent acquires succeeds.";
-            holders_take_turns in turns []:
+            racing_holders_never_overlap in mutual_exclusion []:
                 "After each release or expiry, exactly one racing thread gets the lock for its TTL, with a higher fencing counter.";
-            one_of_two_concurrent_releases_is_granted in concurrency []:
+            concurrent_releases_have_one_winner in concurrency []:
                 "Exactly one of two concurrent releases succeeds, and neither deletes the next holder's lock.";
-            an_extension_during_a_release_changes_nothing in concurrency []:
+            racing_extend_does_not_affect_next_holder in concurrency []:
                 "An extension that races with a release does not affect the next holder's lock.";
-            a_call_may_be_dropped_at_any_poll in concurrency []:
+            calls_are_cancel_safe in concurrency []:
                 "The node remains usable after a call is cancelled at any await point.";
-            a_dropped_acquire_does_not_overtake_its_release in concurrency []:
+            cancelled_acquire_never_runs_after_release in concurrency []:
                 "A cancelled acquire is never executed after the release that follows it.";
             tokens_can_be_any_bytes in identity []:
                 "Tokens may contain arbitrary bytes and are returned unchanged.";
@@ -178,173 +180,173 @@ macro_rules! conformance_rules {
                 "Resource names may contain arbitrary text.";
             resources_are_independent in identity []:
                 "Resources with similar names are independent.";
-            no_credentials_are_shown in identity []:
+            credentials_are_redacted in identity []:
                 "Passwords never appear in the label, the `Debug` output or errors.";
-            the_label_is_stable in identity []:
+            label_is_stable in identity []:
                 "The label is non-empty and never changes.";
-            all_nodes_of_a_store_have_the_same_locks in identity []:
+            nodes_on_same_server_share_locks in identity []:
                 "All nodes connected to the same server see the same locks.";
-            nodes_of_one_store_have_the_same_id in identity [server_id]:
+            nodes_on_same_server_share_id in identity [server_id]:
                 "Nodes connected to the same server report the same server ID.";
-            nodes_of_different_stores_have_different_ids in identity [server_id]:
+            server_ids_are_unique in identity [server_id]:
                 "Nodes connected to different servers report different server IDs.";
             unsupported_requests_are_rejected in errors []:
                 "Only requests for unsupported capabilities fail with `Unsupported`, and they have no effect.";
-            a_key_of_other_data_is_never_changed in errors [other_data]:
+            unrelated_data_is_never_modified in errors [unrelated_data]:
                 "A key that holds unrelated data is never modified or deleted.";
-            a_key_of_other_data_is_an_error in errors [other_data]:
+            requests_fail_on_unrelated_data in errors [unrelated_data]:
                 "Requests fail if the key holds unrelated data.";
-            an_unreachable_store_is_an_error in errors [outages]:
+            requests_fail_when_unreachable in errors [outages]:
                 "Requests fail if the server is unreachable.";
-            errors_contain_the_label in errors [outages]:
+            errors_include_label in errors [outages]:
                 "Errors include the node's label.";
-            lost_scripts_are_loaded_again in errors []:
+            flushed_scripts_are_reloaded in errors []:
                 "Requests still succeed after the server loses its cached scripts.";
-            a_closed_connection_is_replaced in errors []:
+            node_reconnects_after_disconnect in errors []:
                 "The node reconnects after its connection is closed.";
-            a_release_with_notification_releases in notifications [notifications]:
+            release_with_notify_frees_lock in notifications [notifications]:
                 "A release with `notify` frees the lock like any other release.";
-            a_release_notifies_subscribers in notifications [notifications]:
+            release_notifies_subscribers in notifications [notifications]:
                 "A release with `notify` notifies subscribers once, and names no ticket if the queue is empty.";
-            a_refused_release_notifies_nobody in notifications [notifications]:
+            refused_release_sends_no_notification in notifications [notifications]:
                 "A refused release sends no notification.";
-            a_silent_release_notifies_nobody in notifications [notifications]:
+            release_without_notify_sends_no_notification in notifications [notifications]:
                 "A release without `notify` sends no notification.";
-            notifications_are_separate_for_each_resource in notifications [notifications]:
+            notifications_are_per_resource in notifications [notifications]:
                 "Only the released resource's subscribers are notified, whatever characters its name contains.";
             all_subscribers_are_notified in notifications [notifications]:
                 "All subscribers are notified, including those on other connections.";
-            a_release_of_several_resources_notifies_for_each in notifications [notifications multi_lock]:
+            multi_lock_release_notifies_each_resource in notifications [notifications multi_lock]:
                 "A multi-resource release notifies the subscribers of each resource that it frees.";
             no_notification_is_missed_after_subscribe in subscriptions [notifications]:
                 "No notification is missed once `subscribe` has returned.";
-            dropping_a_stream_ends_its_subscription in subscriptions [notifications]:
+            dropping_stream_unsubscribes in subscriptions [notifications]:
                 "Dropping a stream cancels its subscription.";
-            dropping_a_stream_ends_no_other_subscription in subscriptions [notifications]:
+            dropping_stream_keeps_other_subscriptions in subscriptions [notifications]:
                 "Dropping a stream does not affect other subscriptions.";
-            a_dropped_subscribe_leaves_no_subscription in subscriptions [notifications]:
+            cancelled_subscribe_leaves_no_subscription in subscriptions [notifications]:
                 "Cancelling `subscribe` at any await point leaves no subscription behind.";
-            a_slow_subscriber_gets_at_least_one_notification in subscriptions [notifications]:
+            slow_subscriber_gets_at_least_one_notification in subscriptions [notifications]:
                 "A slow subscriber loses notifications but receives at least one, and does not block others.";
-            a_stream_ends_with_its_connection in subscriptions [notifications]:
+            stream_ends_on_disconnect in subscriptions [notifications]:
                 "A stream ends when its connection closes.";
-            subscribing_to_an_unreachable_store_is_an_error in subscriptions [notifications outages]:
+            subscribe_fails_when_unreachable in subscriptions [notifications outages]:
                 "Subscribing and releasing with `notify` fail if the server is unreachable.";
-            each_new_holder_increases_the_counter in fencing [fencing]:
+            counter_increases_with_each_holder in fencing [fencing]:
                 "Each new holder gets a higher fencing counter.";
-            a_repeated_acquire_keeps_the_counter in fencing [fencing]:
+            retried_acquire_keeps_counter in fencing [fencing]:
                 "Retrying an acquire does not change the fencing counter.";
-            a_refusal_contains_the_counter in fencing [fencing]:
+            refusal_includes_counter in fencing [fencing]:
                 "A refusal includes the fencing counter.";
-            the_counter_outlives_the_lock in fencing [fencing]:
+            counter_outlives_lock in fencing [fencing]:
                 "The fencing counter survives both release and expiry.";
-            a_new_counter_starts_from_the_clock in fencing [fencing]:
+            new_counter_starts_from_clock in fencing [fencing]:
                 "A new fencing counter starts from the current Unix time in microseconds.";
-            the_counter_exceeds_the_requested_fence in fencing [fencing]:
+            counter_exceeds_requested_fence in fencing [fencing]:
                 "An acquire raises the fencing counter above the request's `fence`.";
-            a_fence_in_the_far_future_is_ignored in fencing [fencing]:
+            far_future_fence_is_ignored in fencing [fencing]:
                 "A requested `fence` that is more than a day ahead of the clock is ignored.";
-            raise_fence_returns_the_counter in fencing [fencing]:
+            raise_fence_returns_counter in fencing [fencing]:
                 "The holder can raise the fencing counter but never lower it, and the response includes the new value.";
-            raise_fence_needs_the_holders_token in fencing [fencing]:
+            raise_fence_requires_holder_token in fencing [fencing]:
                 "Raising the fencing counter is refused without the holder's token.";
-            counters_are_raised_exactly_and_within_a_limit in fencing [fencing]:
+            raise_fence_is_exact_and_bounded in fencing [fencing]:
                 "A fencing counter can be raised to an exact value, up to three days ahead of the clock.";
-            fenced_and_plain_locks_exclude_each_other in fencing [fencing]:
+            fenced_and_unfenced_locks_are_mutually_exclusive in fencing [fencing]:
                 "Fenced and unfenced locks on the same resource are mutually exclusive.";
-            each_resource_has_its_own_counter in fencing [fencing]:
+            counters_are_per_resource in fencing [fencing]:
                 "Each resource has its own fencing counter, which does not collide with any lock.";
-            no_two_holders_have_the_same_fence in fencing [fencing]:
+            fencing_tokens_are_unique in fencing [fencing]:
                 "Concurrent acquires never get the same fencing token.";
-            a_fenced_acquire_of_other_data_is_an_error in fencing [fencing other_data]:
+            fenced_requests_fail_on_unrelated_data in fencing [fencing unrelated_data]:
                 "Fenced requests fail if the key holds unrelated data, and leave it unchanged.";
-            fencing_on_an_unreachable_store_is_an_error in fencing [fencing outages]:
+            fenced_requests_fail_when_unreachable in fencing [fencing outages]:
                 "Fenced requests fail if the server is unreachable.";
-            a_list_contains_all_locks in admin [admin]:
+            list_returns_all_locks in admin [admin]:
                 "`list` returns all locks with their tokens, and nothing else.";
-            a_list_contains_the_locks_with_the_prefix in admin [admin]:
+            list_filters_by_prefix in admin [admin]:
                 "`list` returns the locks whose names start with the prefix, whatever characters it contains.";
-            a_list_contains_no_counters in admin [admin fencing]:
+            list_excludes_counters in admin [admin fencing]:
                 "`list` does not return fencing counters.";
-            a_list_contains_no_other_data in admin [admin other_data]:
+            list_excludes_unrelated_data in admin [admin unrelated_data]:
                 "`list` does not return keys that hold unrelated data.";
-            a_long_list_has_several_pages in admin [admin]:
+            long_list_spans_multiple_pages in admin [admin]:
                 "A page contains at most 300 locks, and every lock appears on some page.";
-            a_list_is_complete_while_other_locks_change in admin [admin]:
+            list_is_complete_despite_concurrent_changes in admin [admin]:
                 "`list` returns every lock that exists throughout the scan, even while other locks change.";
-            a_reset_deletes_the_lock_and_returns_the_token in admin [admin]:
+            reset_deletes_lock_and_returns_token in admin [admin]:
                 "`reset` deletes the lock regardless of who holds it, and returns the holder's token.";
-            after_a_reset_the_old_token_is_refused in admin [admin]:
+            reset_invalidates_old_token in admin [admin]:
                 "After `reset`, the former holder's requests are refused as not held.";
-            a_reset_notifies_subscribers in admin [admin notifications]:
+            reset_notifies_subscribers in admin [admin notifications]:
                 "`reset` notifies subscribers.";
-            a_reset_of_other_data_is_an_error in admin [admin other_data]:
+            reset_fails_on_unrelated_data in admin [admin unrelated_data]:
                 "`reset` fails if the key holds unrelated data, and leaves it unchanged.";
-            listing_an_unreachable_store_is_an_error in admin [admin outages]:
+            list_and_reset_fail_when_unreachable in admin [admin outages]:
                 "`list` and `reset` fail if the server is unreachable.";
-            a_release_reserves_the_lock_for_the_smallest_ticket in queue [queue]:
+            release_reserves_lock_for_lowest_ticket in queue [queue]:
                 "A release reserves the lock for the lowest ticket, regardless of arrival order, and announces that ticket.";
-            all_waiters_are_notified_after_a_throttle_interval in queue [queue notifications]:
+            handoff_is_broadcast_after_throttle_interval in queue [queue notifications]:
                 "Once the throttle interval has elapsed, the next handoff is broadcast to all subscribers.";
-            a_reservation_is_not_a_lock in queue [queue]:
+            reservation_is_not_a_lock in queue [queue]:
                 "A reserved resource has no holder, but other clients cannot acquire it.";
-            a_refusal_contains_the_highest_number in queue [queue]:
+            refusal_includes_highest_ticket in queue [queue]:
                 "A refusal includes the highest ticket number across the queue and the reservation.";
-            a_claim_gets_the_whole_ttl in queue [queue]:
+            claim_gets_full_ttl in queue [queue]:
                 "Claiming a reservation sets the key with the full TTL.";
-            a_claim_increments_the_counter in queue [queue fencing]:
+            claim_increases_counter in queue [queue fencing]:
                 "Claiming a reservation increases the fencing counter.";
-            a_smaller_ticket_takes_over_a_reservation in queue [queue]:
+            lower_ticket_takes_over_reservation in queue [queue]:
                 "A lower ticket can claim a reservation, which returns the displaced ticket to the queue.";
-            an_expired_reservation_clears_the_queue in queue [queue]:
+            expired_reservation_clears_queue in queue [queue]:
                 "An unclaimed reservation expires, after which the next acquire with a ticket clears the queue.";
-            leaving_passes_the_reservation_on in queue [queue]:
+            leave_queue_hands_off_reservation in queue [queue]:
                 "`leave_queue` removes a ticket and passes its reservation to the next waiter.";
-            a_release_with_a_ticket_puts_it_back in queue [queue]:
+            release_enqueues_its_ticket in queue [queue]:
                 "A release that carries a ticket enqueues it before handing off the lock.";
-            a_full_queue_keeps_the_smallest_tickets in queue [queue]:
+            full_queue_keeps_lowest_tickets in queue [queue]:
                 "A full queue keeps the lowest 1,024 tickets.";
-            a_ticket_waits_for_each_of_several_resources in queue [queue multi_lock]:
+            multi_lock_ticket_joins_each_queue in queue [queue multi_lock]:
                 "A multi-resource ticket joins each queue and keeps its reservations until all the resources are free.";
-            a_reset_clears_the_queue in queue [queue admin]:
+            reset_clears_queue in queue [queue admin]:
                 "`list` counts the tickets and includes reservations, and `reset` deletes both.";
-            nothing_is_granted_in_quarantine in quarantine [quarantine]:
+            acquire_fails_during_quarantine in quarantine [quarantine]:
                 "During a quarantine, an acquire fails with an error that includes the remaining time.";
-            a_ttl_longer_than_the_quarantine_is_rejected in quarantine [quarantine]:
+            ttl_above_quarantine_limit_is_rejected in quarantine [quarantine]:
                 "A TTL that exceeds the quarantine's `max_ttl` is rejected as `Misconfigured`.";
-            several_resources_are_acquired_together in multi_lock [multi_lock]:
+            multi_lock_acquires_every_resource in multi_lock [multi_lock]:
                 "After a multi-resource acquire, the token holds every resource.";
-            several_resources_are_acquired_all_or_none in multi_lock [multi_lock]:
+            multi_lock_acquire_is_atomic in multi_lock [multi_lock]:
                 "If another token holds any of the requested resources, none of them is acquired.";
-            a_repeated_acquire_of_several_keeps_their_expiry in multi_lock [multi_lock]:
+            retried_multi_lock_acquire_keeps_expiry in multi_lock [multi_lock]:
                 "Resources that the token already holds keep their expiry, and the rest are acquired.";
-            an_extension_lengthens_all_resources in multi_lock [multi_lock]:
+            multi_lock_extends_every_resource in multi_lock [multi_lock]:
                 "A multi-resource extension extends every resource and never shortens any.";
-            several_resources_are_extended_all_or_none in multi_lock [multi_lock]:
+            multi_lock_extend_is_atomic in multi_lock [multi_lock]:
                 "Unless the token holds all of the resources, none of them is extended.";
-            a_release_of_several_frees_those_that_are_held in multi_lock [multi_lock]:
+            multi_lock_release_frees_held_resources in multi_lock [multi_lock]:
                 "A release frees the resources that the token holds, but is only granted if it held all of them.";
-            locks_with_a_common_resource_exclude_each_other in multi_lock [multi_lock]:
+            overlapping_multi_locks_are_mutually_exclusive in multi_lock [multi_lock]:
                 "At most one token holds a resource at any time, whether alone or as part of a set.";
-            names_of_several_resources_are_kept_apart in multi_lock [multi_lock]:
+            multi_lock_names_do_not_collide in multi_lock [multi_lock]:
                 "Resource sets stay distinct even if their concatenated names are equal.";
-            other_data_among_several_resources_is_an_error in multi_lock [multi_lock other_data]:
+            multi_lock_fails_on_unrelated_data in multi_lock [multi_lock unrelated_data]:
                 "Multi-resource requests fail if any key holds unrelated data, and leave that key unchanged.";
-            a_dropped_acquire_of_several_does_not_overtake_its_release in multi_lock [multi_lock]:
+            cancelled_multi_lock_acquire_never_runs_after_release in multi_lock [multi_lock]:
                 "A cancelled multi-resource acquire is never executed after the release that follows it.";
-            several_resources_on_an_unreachable_store_are_an_error in multi_lock [multi_lock outages]:
+            multi_lock_fails_when_unreachable in multi_lock [multi_lock outages]:
                 "Multi-resource requests fail if the server is unreachable.";
         }
     };
 }
 
 macro_rules! table {
-    ({} $($name:ident in $module:ident [$($need:ident)*]: $description:literal;)*) => {
+    ({} $($name:ident in $module:ident [$($requirement:ident)*]: $description:literal;)*) => {
         impl Rule {
             /// Every rule in the suite.
             pub const ALL: &'static [Self] = &[$(Self {
                 name: stringify!($name),
-                needs: &[$(stringify!($need)),*],
+                requirements: &[$(stringify!($requirement)),*],
                 description: $description,
                 check: |context| Box::pin($module::$name(context)),
             }),*];
@@ -356,4 +358,4 @@ crate::conformance_rules! { { table } {} }
 
 /// An upper bound on the time that any check takes against a working node. The longest makes over
 /// 2,000 sequential round trips, which can take minutes on an overloaded machine.
-const TIMEOUT: Duration = Duration::from_secs(300);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(300);

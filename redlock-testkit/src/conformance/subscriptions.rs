@@ -10,8 +10,8 @@ use futures::{
 use redlock_core::{LockNode, Notification, Resource, Ticket};
 
 use super::context::{
-    Context, MOST_POLLS, RuleFailure, RuleResult, SLOWEST, ensure, failed, granted, poll_at_most,
-    resource, token,
+    Context, MAX_POLLS, RESPONSE_TIMEOUT, RuleFailure, RuleResult, ensure, expect_error,
+    expect_granted, poll_at_most, resource, token,
 };
 use crate::NodeExt;
 
@@ -38,8 +38,8 @@ impl TestSubscriber {
         next.ok_or_else(|| RuleFailure::Violated("the stream ended early.".into()))
     }
 
-    /// Waits until the stream ends. The rule is broken if nothing arrives in time.
-    async fn end(&mut self, context: &Context<'_>) -> RuleResult {
+    /// Waits until the stream ends. The rule fails if nothing arrives in time.
+    async fn wait_for_end(&mut self, context: &Context<'_>) -> RuleResult {
         while self.next_or_end(context).await?.is_some() {}
         Ok(())
     }
@@ -50,11 +50,11 @@ impl TestSubscriber {
     }
 
     async fn next_or_end(&mut self, context: &Context<'_>) -> RuleResult<Option<Notification>> {
-        match future::select(self.0.next(), Box::pin(context.sleep(SLOWEST))).await {
+        match future::select(self.0.next(), Box::pin(context.sleep(RESPONSE_TIMEOUT))).await {
             Either::Left((next, _)) => Ok(next),
             Either::Right(_) => {
-                let how = format!("nothing arrived within {SLOWEST:?}.");
-                Err(RuleFailure::Violated(how))
+                let violation = format!("nothing arrived within {RESPONSE_TIMEOUT:?}.");
+                Err(RuleFailure::Violated(violation))
             }
         }
     }
@@ -107,19 +107,17 @@ pub(super) async fn no_notification_is_missed_after_subscribe(context: &Context<
     Ok(())
 }
 
-pub(super) async fn dropping_a_stream_ends_its_subscription(context: &Context<'_>) -> RuleResult {
+pub(super) async fn dropping_stream_unsubscribes(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     drop(TestSubscriber::new(&context.node, &name).await?);
     wait_until_unsubscribed(context, &name).await?;
-    let mut again = TestSubscriber::new(&context.node, &name).await?;
+    let mut resubscribed = TestSubscriber::new(&context.node, &name).await?;
     context.node.notify(&name).await?;
-    again.next(context).await?;
+    resubscribed.next(context).await?;
     Ok(())
 }
 
-pub(super) async fn dropping_a_stream_ends_no_other_subscription(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn dropping_stream_keeps_other_subscriptions(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let name = resource("r");
     let other_name = resource("other");
@@ -136,23 +134,23 @@ pub(super) async fn dropping_a_stream_ends_no_other_subscription(
     Ok(())
 }
 
-pub(super) async fn a_dropped_subscribe_leaves_no_subscription(
+pub(super) async fn cancelled_subscribe_leaves_no_subscription(
     context: &Context<'_>,
 ) -> RuleResult {
-    for polls in 0..MOST_POLLS {
+    for polls in 0..MAX_POLLS {
         let name = resource(format!("{polls}"));
         let subscribe = context.node.subscribe_to(&name, None);
-        let returned = poll_at_most(subscribe, polls).await.transpose()?.is_some();
+        let completed = poll_at_most(subscribe, polls).await.transpose()?.is_some();
         wait_until_unsubscribed(context, &name).await?;
-        if returned {
+        if completed {
             return Ok(());
         }
     }
-    let how = format!("subscribe was still pending after {MOST_POLLS} polls.");
-    Err(RuleFailure::Violated(how))
+    let violation = format!("subscribe was still pending after {MAX_POLLS} polls.");
+    Err(RuleFailure::Violated(violation))
 }
 
-pub(super) async fn a_slow_subscriber_gets_at_least_one_notification(
+pub(super) async fn slow_subscriber_gets_at_least_one_notification(
     context: &Context<'_>,
 ) -> RuleResult {
     let node = &context.node;
@@ -160,37 +158,43 @@ pub(super) async fn a_slow_subscriber_gets_at_least_one_notification(
     let mine = token("mine");
     let mut slow = TestSubscriber::new(node, &name).await?;
     let mut barrier = DeliveryBarrier::new(context).await?;
-    for _ in 0..MANY {
+    for _ in 0..NOTIFICATION_COUNT {
         node.notify(&name).await?;
     }
     context.acquire(&name, &mine).await?;
     barrier.wait(context).await?;
-    granted("a release", node.release(&name, &mine).await?)?;
-    let left = slow.received().len();
-    ensure!(left > 0, "none of {MANY} notifications remained.");
-    ensure!(left < MANY, "all {MANY} notifications were kept.");
+    expect_granted("a release", node.release(&name, &mine).await?)?;
+    let buffered = slow.received().len();
+    ensure!(
+        buffered > 0,
+        "none of {NOTIFICATION_COUNT} notifications remained."
+    );
+    ensure!(
+        buffered < NOTIFICATION_COUNT,
+        "all {NOTIFICATION_COUNT} notifications were kept."
+    );
     node.notify(&name).await?;
     slow.next(context).await?;
     Ok(())
 }
 
-pub(super) async fn a_stream_ends_with_its_connection(context: &Context<'_>) -> RuleResult {
+pub(super) async fn stream_ends_on_disconnect(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let name = resource("r");
     let mut subscriber = TestSubscriber::new(node, &name).await?;
-    if context.subject.cut_connections().await.is_err() {
+    if context.subject.close_connections().await.is_err() {
         context.subject.make_unreachable().await?;
-        return subscriber.end(context).await;
+        return subscriber.wait_for_end(context).await;
     }
-    subscriber.end(context).await?;
-    let end = context.now().after(SLOWEST);
-    let mut again = loop {
+    subscriber.wait_for_end(context).await?;
+    let deadline = context.now().after(RESPONSE_TIMEOUT);
+    let mut resubscribed = loop {
         match node.subscribe_to(&name, None).await {
             Ok(stream) => break TestSubscriber(stream),
             Err(error) => {
                 ensure!(
-                    context.now() < end,
-                    "after {SLOWEST:?}, the error was: {error}."
+                    context.now() < deadline,
+                    "after {RESPONSE_TIMEOUT:?}, the error was: {error}."
                 );
             }
         }
@@ -198,25 +202,23 @@ pub(super) async fn a_stream_ends_with_its_connection(context: &Context<'_>) -> 
     };
     while let Err(error) = node.notify(&name).await {
         ensure!(
-            context.now() < end,
-            "after {SLOWEST:?}, the error was: {error}."
+            context.now() < deadline,
+            "after {RESPONSE_TIMEOUT:?}, the error was: {error}."
         );
         context.sleep(Duration::from_millis(10)).await;
     }
-    again.next(context).await?;
+    resubscribed.next(context).await?;
     Ok(())
 }
 
-pub(super) async fn subscribing_to_an_unreachable_store_is_an_error(
-    context: &Context<'_>,
-) -> RuleResult {
+pub(super) async fn subscribe_fails_when_unreachable(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let name = resource("r");
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
     context.subject.make_unreachable().await?;
-    failed(node, "subscribe", node.subscribe_to(&name, None).await)?;
-    failed(
+    expect_error(node, "subscribe", node.subscribe_to(&name, None).await)?;
+    expect_error(
         node,
         "release_and_notify",
         node.release_and_notify(&name, &mine).await,
@@ -231,14 +233,14 @@ async fn wait_until_unsubscribed(context: &Context<'_>, name: &Resource) -> Rule
         if subscribers == 0 {
             return Ok(());
         }
-        let in_time = context.now() < start.after(SLOWEST);
+        let in_time = context.now() < start.after(RESPONSE_TIMEOUT);
         ensure!(
             in_time,
-            "after {SLOWEST:?}, there were still {subscribers} subscribers."
+            "after {RESPONSE_TIMEOUT:?}, there were still {subscribers} subscribers."
         );
-        context.pause(start).await;
+        context.back_off(start).await;
     }
 }
 
 /// More notifications than any node keeps for a slow subscriber.
-const MANY: usize = 1_024;
+const NOTIFICATION_COUNT: usize = 1_024;

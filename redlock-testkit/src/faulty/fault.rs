@@ -36,7 +36,7 @@ pub enum RequestKind {
 
 impl RequestKind {
     /// Returns `None` for an operation that is newer than this crate.
-    pub(super) fn of(operation: Operation) -> Option<Self> {
+    pub(super) fn from_operation(operation: Operation) -> Option<Self> {
         match operation {
             Operation::Acquire { .. } => Some(Self::Acquire),
             Operation::RaiseFence(_) => Some(Self::RaiseFence),
@@ -57,14 +57,14 @@ pub enum Fault {
     DelayRequest(Duration),
     /// The node executes the request, but the reply is delayed by the given duration.
     DelayReply(Duration),
-    /// The request is lost and the connection closes. The node does not execute it, but the
+    /// The request is dropped and the connection closes. The node does not execute it, but the
     /// caller cannot know that.
-    LoseRequest,
+    DropRequest,
     /// The node executes the request, and the connection closes before the reply arrives.
-    LoseReply,
+    DropReply,
     /// The node executes the request twice. The caller gets the first reply.
     Duplicate,
-    /// The request is lost, and the call never returns.
+    /// The request is dropped, and the call never returns.
     Hang,
     /// The node executes the request, but the call never returns.
     HangAfter,
@@ -101,7 +101,7 @@ impl FaultPlan {
         self.rule = Some(rule);
     }
 
-    pub(super) fn draw(&mut self, kind: RequestKind, resource: &Resource) -> Fault {
+    pub(super) fn next_fault(&mut self, kind: RequestKind, resource: &Resource) -> Fault {
         if let Some(fault) = self.scripts.get_mut(&kind).and_then(VecDeque::pop_front) {
             return fault;
         }

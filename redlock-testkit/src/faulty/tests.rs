@@ -41,11 +41,11 @@ impl FaultyNodeTest {
 }
 
 #[test]
-fn a_lost_request_changes_nothing_and_a_lost_reply_does() {
+fn dropped_reply_takes_effect_but_dropped_request_does_not() {
     let fixture = fixture();
     fixture
         .node
-        .script(RequestKind::Acquire, [Fault::LoseRequest, Fault::LoseReply]);
+        .script(RequestKind::Acquire, [Fault::DropRequest, Fault::DropReply]);
     for executed in [0, 1] {
         let error = fixture.acquire().unwrap_err();
         assert_eq!(error.kind(), FailureKind::Closed);
@@ -123,7 +123,7 @@ fn notifications_and_their_subscriptions_meet_the_faults_of_their_kind() {
         resource,
         token,
     } = fixture();
-    let script = [Fault::Refuse, Fault::LoseReply, Fault::Duplicate];
+    let script = [Fault::Refuse, Fault::DropReply, Fault::Duplicate];
     node.script(RequestKind::Subscribe, script);
     let subscribe = || sim.block_on(node.subscribe_to(&resource, None));
     assert_eq!(subscribe().err().unwrap().kind(), FailureKind::Rejected);
@@ -132,7 +132,7 @@ fn notifications_and_their_subscriptions_meet_the_faults_of_their_kind() {
     assert_eq!(memory.calls().subscribe, 3);
     assert_eq!(memory.subscriptions(&resource), 1, "only one stream exists");
 
-    node.script(RequestKind::LeaveQueue, [Fault::LoseRequest]);
+    node.script(RequestKind::LeaveQueue, [Fault::DropRequest]);
     node.script(RequestKind::QueueLength, [Fault::Refuse]);
     let ticket = Ticket::after(0, 0, MS);
     let left = sim.block_on(node.leave_queue(&(&resource).into(), ticket));
@@ -140,7 +140,7 @@ fn notifications_and_their_subscriptions_meet_the_faults_of_their_kind() {
     let length = sim.block_on(node.queue_length(&resource));
     assert_eq!(length.unwrap_err().kind(), FailureKind::Rejected);
 
-    node.script(RequestKind::Release, [Fault::Refuse, Fault::LoseReply]);
+    node.script(RequestKind::Release, [Fault::Refuse, Fault::DropReply]);
     let ttl = Ttl::new(1000 * MS).unwrap();
     sim.block_on(node.acquire(&resource, &token, ttl)).unwrap();
     let release = || sim.block_on(node.release_and_notify(&resource, &token));
@@ -160,8 +160,8 @@ fn fenced_acquires_meet_the_faults_of_acquires_and_raised_fences_their_own() {
         token,
     } = fixture();
     let ttl = Ttl::new(1000 * MS).unwrap();
-    node.script(RequestKind::Acquire, [Fault::LoseReply, Fault::Refuse]);
-    node.script(RequestKind::RaiseFence, [Fault::LoseRequest, Fault::Refuse]);
+    node.script(RequestKind::Acquire, [Fault::DropReply, Fault::Refuse]);
+    node.script(RequestKind::RaiseFence, [Fault::DropRequest, Fault::Refuse]);
     let acquire = || sim.block_on(node.acquire_fenced(&resource, &token, ttl, Fence::default()));
     assert_eq!(acquire().unwrap_err().kind(), FailureKind::Closed);
     assert_eq!(acquire().unwrap(), Vote::held_by_another(None));
@@ -186,13 +186,13 @@ fn listings_and_resets_meet_faults() {
     } = &fixture;
     fixture.acquire().unwrap();
 
-    node.script(RequestKind::List, [Fault::LoseRequest, Fault::Refuse]);
+    node.script(RequestKind::List, [Fault::DropRequest, Fault::Refuse]);
     let list = || sim.block_on(node.list("", None));
     assert_eq!(list().unwrap_err().kind(), FailureKind::Closed);
     assert_eq!(list().unwrap_err().kind(), FailureKind::Rejected);
     assert_eq!(list().unwrap().locks.len(), 1);
 
-    node.script(RequestKind::Reset, [Fault::LoseReply]);
+    node.script(RequestKind::Reset, [Fault::DropReply]);
     let reset = || sim.block_on(node.reset(resource));
     assert_eq!(reset().unwrap_err().kind(), FailureKind::Closed);
     assert_eq!(reset().unwrap(), None, "the first reset was executed");

@@ -77,7 +77,7 @@ impl NotificationTest {
 const FREE: Notification = Notification::new(None);
 
 #[test]
-fn silent_and_refused_releases_notify_nobody() {
+fn only_granted_release_with_notify_sends_notification() {
     let fixture = fixture();
     let mut stream = fixture.subscribe();
     fixture.acquire();
@@ -107,8 +107,8 @@ fn silent_and_refused_releases_notify_nobody() {
 }
 
 #[test]
-fn a_crash_and_a_cut_end_every_stream_after_its_unread_notifications() {
-    let end: [fn(&MemoryNode); 2] = [MemoryNode::crash, MemoryNode::cut_subscriptions];
+fn crash_or_disconnect_ends_streams_after_unread_notifications() {
+    let end: [fn(&MemoryNode); 2] = [MemoryNode::crash, MemoryNode::close_subscriptions];
     for end in end {
         let fixture = fixture();
         let mut stream = fixture.subscribe();
@@ -196,11 +196,11 @@ fn disabling_notifications_ends_all_streams() {
 }
 
 #[test]
-fn notifications_can_be_lost_repeated_and_held_back() {
+fn notifications_can_be_dropped_duplicated_and_held_back() {
     let fixture = fixture();
     let mut stream = fixture.subscribe();
     let notification = FREE;
-    fixture.node.lose_notifications(2);
+    fixture.node.drop_notifications(2);
     fixture.node.duplicate_notifications(1);
     for expected in [0, 0, 2, 1] {
         assert_eq!(
@@ -222,7 +222,7 @@ fn notifications_can_be_lost_repeated_and_held_back() {
     assert_eq!(read(&mut stream), (vec![notification], false));
     fixture.node.hold_notifications();
     fixture.acquire_and_release();
-    fixture.node.cut_subscriptions();
+    fixture.node.close_subscriptions();
     fixture.node.deliver_notifications();
     assert_eq!(
         read(&mut stream),
@@ -267,7 +267,7 @@ fn a_woken_subscriber_can_use_the_node() {
     let mut stream = fixture.subscribe();
     let controls: [fn(&MemoryNode); 5] = [
         |_| {},
-        MemoryNode::cut_subscriptions,
+        MemoryNode::close_subscriptions,
         MemoryNode::crash,
         MemoryNode::forbid_notifications,
         |node| node.disable(Capability::Notifications),

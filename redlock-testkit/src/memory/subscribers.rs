@@ -14,9 +14,9 @@ pub(super) struct Subscribers {
     /// Whether permission to use notifications has been revoked.
     pub(super) forbidden: bool,
     /// The number of upcoming notifications to drop.
-    pub(super) lose: u64,
+    pub(super) to_drop: u64,
     /// The number of upcoming notifications to duplicate.
-    pub(super) repeat: u64,
+    pub(super) to_duplicate: u64,
     /// The notifications held back so far. `None` while notifications are delivered normally.
     held_back: Option<Vec<Message>>,
     /// Messages to send once the node's mutex is released.
@@ -29,7 +29,7 @@ pub(super) struct Subscribers {
 pub(super) enum Message {
     Notification(Notification, Vec<SinkHandle>),
     /// The subscriptions were closed.
-    End(Vec<SinkHandle>),
+    Close(Vec<SinkHandle>),
 }
 
 impl Subscribers {
@@ -58,24 +58,24 @@ impl Subscribers {
         }
     }
 
-    /// Notifies all subscribers of a resource, or `only` the one with this ticket.
+    /// Notifies all subscribers of a resource, or only the one with the `recipient` ticket.
     pub(super) fn notify(
         &mut self,
         resource: &Resource,
         notification: Notification,
-        only: Option<Ticket>,
+        recipient: Option<Ticket>,
     ) {
         let Some(subscribers) = self.subscriptions.get(resource) else {
             return;
         };
         let subscribers = subscribers
             .iter()
-            .filter(|(_, id)| only.is_none_or(|ticket| *id == Some(ticket.id())))
+            .filter(|(_, id)| recipient.is_none_or(|ticket| *id == Some(ticket.id())))
             .map(|(subscriber, _)| subscriber.clone())
             .collect();
-        let copies = if take_one(&mut self.lose) {
+        let copies = if try_decrement(&mut self.to_drop) {
             0
-        } else if take_one(&mut self.repeat) {
+        } else if try_decrement(&mut self.to_duplicate) {
             2
         } else {
             1
@@ -88,16 +88,16 @@ impl Subscribers {
     }
 
     /// Closes all subscriptions and discards any notifications that were held back.
-    pub(super) fn end_all(&mut self) {
+    pub(super) fn close_all(&mut self) {
         if let Some(held_back) = &mut self.held_back {
             held_back.clear();
         }
-        let ended = mem::take(&mut self.subscriptions)
+        let closed = mem::take(&mut self.subscriptions)
             .into_values()
             .flatten()
             .map(|(subscriber, _)| subscriber)
             .collect();
-        self.outgoing.push(Message::End(ended));
+        self.outgoing.push(Message::Close(closed));
     }
 
     pub(super) fn hold_back(&mut self) {
@@ -128,18 +128,18 @@ impl Message {
                     sink.notify(notification);
                 }
             }
-            Self::End(subscribers) => {
+            Self::Close(subscribers) => {
                 for sink in subscribers.iter().filter_map(SinkHandle::sink) {
-                    sink.end();
+                    sink.close();
                 }
             }
         }
     }
 }
 
-/// Decrements `left`, saturating at zero. Returns `true` if it was positive.
-const fn take_one(left: &mut u64) -> bool {
-    let any = *left > 0;
-    *left = left.saturating_sub(1);
-    any
+/// Decrements `count`, saturating at zero. Returns `true` if it was positive.
+const fn try_decrement(count: &mut u64) -> bool {
+    let was_positive = *count > 0;
+    *count = count.saturating_sub(1);
+    was_positive
 }

@@ -38,7 +38,7 @@ fn ttl(millis: u32) -> Ttl {
 
 /// The result of a call that does not wait.
 fn now<T>(call: impl Future<Output = T>) -> T {
-    call.now_or_never().expect("the node answers at once")
+    call.now_or_never().expect("the node responds immediately")
 }
 
 impl MemoryNodeTest {
@@ -77,7 +77,7 @@ fn a_crashed_node_is_unreachable_and_restarts_with_its_data() {
 }
 
 #[test]
-fn a_node_that_forgets_restarts_empty() {
+fn node_restarts_empty_after_data_loss() {
     let fixture = fixture();
     fixture.assert_granted("t");
     fixture.node.crash_with_data_loss();
@@ -139,11 +139,11 @@ fn clock_steps_and_rates_change_when_keys_expire() {
     let fixture = fixture();
     fixture.assert_granted("t");
     fixture.node.step_clock_forward(60 * MS);
-    let left = fixture.node.keys()[0].remaining;
-    assert!(left > 40 * MS && left <= 41 * MS, "{left:?}");
+    let remaining = fixture.node.keys()[0].remaining;
+    assert!(remaining > 40 * MS && remaining <= 41 * MS, "{remaining:?}");
     fixture.node.clock_rate(2.0);
-    let left = fixture.node.keys()[0].remaining;
-    assert!(left > 20 * MS && left <= 21 * MS, "{left:?}");
+    let remaining = fixture.node.keys()[0].remaining;
+    assert!(remaining > 20 * MS && remaining <= 21 * MS, "{remaining:?}");
     fixture.node.step_clock_back(1000 * MS);
     fixture.sim.advance(500 * MS);
     assert_eq!(fixture.node.keys().len(), 1);
@@ -266,14 +266,14 @@ fn requests_of_a_disabled_feature_are_rejected() {
 }
 
 #[test]
-fn a_node_in_quarantine_grants_nothing_until_forgotten_locks_have_expired() {
-    for forgets in [false, true] {
+fn quarantined_node_grants_nothing_until_lost_locks_expire() {
+    for loses_data in [false, true] {
         let fixture = fixture();
         fixture
             .node
             .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(1000) });
         fixture.assert_granted("t");
-        if forgets {
+        if loses_data {
             fixture.node.crash_with_data_loss();
         } else {
             fixture.node.crash();

@@ -43,14 +43,14 @@ impl SimClient {
 
     /// Steps the clock forward without making existing timers fire any sooner. This is what a
     /// process observes when its machine resumes from suspend.
-    pub fn step_clock_forward(&self, by: Duration) {
-        self.executor.state().step_clock_forward(self.id, by);
+    pub fn step_clock_forward(&self, duration: Duration) {
+        self.executor.state().step_clock_forward(self.id, duration);
     }
 
     /// Suspends all of this process's tasks for the given duration while its clock keeps running,
     /// like `SIGSTOP` or a long garbage collection pause.
-    pub fn freeze(&self, by: Duration) {
-        let until = self.executor.state().now().after(by);
+    pub fn freeze(&self, duration: Duration) {
+        let until = self.executor.state().now().after(duration);
         self.executor.freeze(self.id, until);
     }
 
@@ -96,8 +96,8 @@ impl SimClient {
     /// # Cancel safety
     ///
     /// Dropping the future cancels the timer.
-    pub fn sleep(&self, by: Duration) -> impl Future<Output = ()> + Send + 'static + use<> {
-        let deadline = self.executor.state().client_now(self.id).after(by);
+    pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static + use<> {
+        let deadline = self.executor.state().client_now(self.id).after(duration);
         SimSleep::new(&self.executor, self.id, deadline)
     }
 

@@ -29,7 +29,7 @@ use crate::memory::MemoryNode;
 /// let redlock = Redlock::builder()
 ///     .nodes(cluster.links())
 ///     .runtime(client.shared())
-///     .random(SimRandom::new(sim.random().number())) // makes the run reproducible
+///     .random(SimRandom::new(sim.random().next_u64())) // makes the run reproducible
 ///     .build()?;
 ///
 /// let guard = sim.block_on(redlock.lock("orders").into_future())?;
@@ -70,17 +70,17 @@ impl SimCluster {
         *lock(&self.network) = network;
     }
 
-    /// Limits throughput by making each node execute one request at a time and spend `time` on
+    /// Limits throughput by making each node execute one request at a time and spend `duration` on
     /// each. By default, requests execute instantly.
-    pub fn service_time(&self, time: Duration) {
+    pub fn service_time(&self, duration: Duration) {
         for service in &*self.services {
-            lock(service).time = time;
+            lock(service).duration = duration;
         }
     }
 
     /// Restarts crashed nodes, resumes hung ones and restores the default [`Network`].
     ///
-    /// Links that were cut stay cut until you call [`SimLink::heal`].
+    /// Links stay partitioned until you call [`SimLink::heal`].
     pub fn heal(&self) {
         self.network(Network::default());
         for node in self.nodes() {

@@ -19,29 +19,29 @@ impl EventLog {
         }
     }
 
-    pub(super) fn keep(&mut self) {
+    pub(super) fn record(&mut self) {
         self.lines.get_or_insert_default();
     }
 
     /// Mixes numbers into the hash. This is cheap enough to call on every step.
-    pub(super) fn numbers(&mut self, numbers: [u64; 3]) {
-        for number in numbers {
+    pub(super) fn hash_numbers(&mut self, hash_numbers: [u64; 3]) {
+        for number in hash_numbers {
             self.mix(number);
         }
     }
 
     /// Hashes a message, and records it if recording is enabled.
-    pub(super) fn text(&mut self, millis: f64, what: fmt::Arguments<'_>) {
+    pub(super) fn append(&mut self, millis: f64, message: fmt::Arguments<'_>) {
         // Hashing cannot fail. If the `Display` of a value fails, the rest of the message is not
         // hashed.
-        let _ = self.write_fmt(what);
-        self.remark(millis, what);
+        let _ = self.write_fmt(message);
+        self.append_unhashed(millis, message);
     }
 
     /// Records a message without hashing it, if recording is enabled.
-    pub(super) fn remark(&mut self, millis: f64, what: fmt::Arguments<'_>) {
+    pub(super) fn append_unhashed(&mut self, millis: f64, message: fmt::Arguments<'_>) {
         if let Some(lines) = &mut self.lines {
-            lines.push(format!("{millis:>12.3} ms  {what}"));
+            lines.push(format!("{millis:>12.3} ms  {message}"));
         }
     }
 
@@ -62,8 +62,8 @@ impl EventLog {
 }
 
 impl Write for EventLog {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        for byte in text.bytes() {
+    fn write_str(&mut self, log: &str) -> fmt::Result {
+        for byte in log.bytes() {
             self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(PRIME);
         }
         Ok(())

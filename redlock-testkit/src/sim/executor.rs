@@ -29,7 +29,7 @@ pub(super) struct Executor {
     random: SimRandom,
     hooks: Mutex<Vec<Box<dyn FnMut() + Send>>>,
     /// Set while a test reads clocks without changing the run.
-    stalls_are_off: AtomicBool,
+    stalls_disabled: AtomicBool,
 }
 
 /// The result of a step.
@@ -50,7 +50,7 @@ impl Executor {
             ready: Arc::default(),
             random: SimRandom::new(seed),
             hooks: Mutex::default(),
-            stalls_are_off: AtomicBool::new(false),
+            stalls_disabled: AtomicBool::new(false),
         }
     }
 
@@ -88,14 +88,14 @@ impl Executor {
         self.step_until(main, Moment::at(std::time::Duration::MAX))
     }
 
-    /// Like [`step`](Self::step), but runs no event after `end`.
-    pub(super) fn step_until(&self, main: Option<TaskId>, end: Moment) -> Step {
+    /// Like [`step`](Self::step), but runs no event after `deadline`.
+    pub(super) fn step_until(&self, main: Option<TaskId>, deadline: Moment) -> Step {
         loop {
             if self.event_is_next() {
                 return self.run_event();
             }
-            let Some(task) = self.ready.draw(&self.random) else {
-                let has_events = self.state().next_event().is_some_and(|at| at <= end);
+            let Some(task) = self.ready.pop_random(&self.random) else {
+                let has_events = self.state().next_event().is_some_and(|at| at <= deadline);
                 return if has_events {
                     self.run_event()
                 } else {
@@ -123,13 +123,13 @@ impl Executor {
 
     /// Calls `f` with stalls disabled.
     pub(super) fn without_stalls<T>(&self, f: impl FnOnce() -> T) -> T {
-        let before = self.stalls_are_off.swap(true, Ordering::Relaxed);
+        let before = self.stalls_disabled.swap(true, Ordering::Relaxed);
         let result = f();
-        self.stalls_are_off.store(before, Ordering::Relaxed);
+        self.stalls_disabled.store(before, Ordering::Relaxed);
         result
     }
 
-    pub(super) fn shut_down(&self) {
+    pub(super) fn shutdown(&self) {
         self.state().closed = true;
         drop(std::mem::take(&mut *lock(&self.hooks)));
         let tasks = std::mem::take(&mut self.state().tasks);
@@ -142,29 +142,29 @@ impl Executor {
     pub(super) fn read_clock(&self, client: ClientId) -> Moment {
         let mut state = self.state();
         let reading = state.client_now(client);
-        let (probability, longest) = state.stalls;
+        let (probability, max_stall) = state.stalls;
         if probability > 0.0
-            && !self.stalls_are_off.load(Ordering::Relaxed)
+            && !self.stalls_disabled.load(Ordering::Relaxed)
             && self.random.chance(probability)
         {
-            let pause = self.random.between(std::time::Duration::ZERO, longest);
-            let end = state.now().after(pause);
-            state.move_to(end);
-            state.stalled += pause;
+            let stall = self.random.between(std::time::Duration::ZERO, max_stall);
+            let deadline = state.now().after(stall);
+            state.move_to(deadline);
+            state.stalled += stall;
         }
         reading
     }
 
-    pub(super) fn note(&self, what: fmt::Arguments<'_>) {
+    pub(super) fn log(&self, message: fmt::Arguments<'_>) {
         let mut state = self.state();
         let millis = state.now().since_origin().as_secs_f64() * 1000.0;
-        state.log.text(millis, what);
+        state.log.append(millis, message);
     }
 
-    pub(super) fn remark(&self, what: fmt::Arguments<'_>) {
+    pub(super) fn log_unhashed(&self, message: fmt::Arguments<'_>) {
         let mut state = self.state();
         let millis = state.now().since_origin().as_secs_f64() * 1000.0;
-        state.log.remark(millis, what);
+        state.log.append_unhashed(millis, message);
     }
 
     /// Sets the waker of an existing timer, or adds a timer.
@@ -267,9 +267,9 @@ impl Executor {
             Poll::Ready(()) => {
                 drop(future);
                 let mut state = self.state();
-                let ended = state.tasks.get_mut(id).and_then(Option::take);
+                let completed = state.tasks.get_mut(id).and_then(Option::take);
                 drop(state);
-                drop(ended);
+                drop(completed);
             }
             Poll::Pending => {
                 if let Some(Some(task)) = self.state().tasks.get_mut(id) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 ///
 /// use redlocks::testkit::Network;
 ///
-/// let unreliable = Network { lose_reply: 0.05, connections: 3, ..Network::default() };
+/// let unreliable = Network { drop_reply: 0.05, connections: 3, ..Network::default() };
 /// assert_eq!(unreliable.max_latency, Duration::from_millis(1));
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -26,29 +26,29 @@ pub struct Network {
     /// The number of connections from each client to each node. Message order is only preserved
     /// within a connection.
     pub connections: usize,
-    /// The probability that a request is lost.
-    pub lose_request: f64,
-    /// The probability that a reply is lost.
-    pub lose_reply: f64,
-    /// The probability that a lost message goes undetected, so that the call never returns.
+    /// The probability that a request is dropped.
+    pub drop_request: f64,
+    /// The probability that a reply is dropped.
+    pub drop_reply: f64,
+    /// The probability that a dropped message goes undetected, so that the call never returns.
     /// Otherwise, the connection closes and the caller gets an error.
-    pub silence: f64,
+    pub blackhole: f64,
     /// The probability that the connection closes after a request was sent. The caller gets an
     /// error, but the request arrives.
     pub close_early: f64,
     /// The probability that a request arrives twice. A node that follows the contract never sends
     /// an acquire twice.
     pub duplicate: f64,
-    /// The probability that a notification is lost on the way to one subscriber.
+    /// The probability that a notification is dropped on the way to one subscriber.
     ///
     /// Notifications on the same [connection](Self::connections) stay in order, but can be
     /// reordered relative to replies.
-    pub lose_notification: f64,
+    pub drop_notification: f64,
     /// The probability that a notification arrives twice.
     pub duplicate_notification: f64,
-    /// The probability that a notification is lost because its connection closes, which ends all
+    /// The probability that a notification is dropped because its connection closes, which ends all
     /// streams between that client and node.
-    pub end_streams: f64,
+    pub close_subscriptions: f64,
 }
 
 impl Default for Network {
@@ -61,14 +61,14 @@ impl Default for Network {
             spikes: 0.0,
             max_spike: Duration::ZERO,
             connections: 1,
-            lose_request: 0.0,
-            lose_reply: 0.0,
-            silence: 0.0,
+            drop_request: 0.0,
+            drop_reply: 0.0,
+            blackhole: 0.0,
             close_early: 0.0,
             duplicate: 0.0,
-            lose_notification: 0.0,
+            drop_notification: 0.0,
             duplicate_notification: 0.0,
-            end_streams: 0.0,
+            close_subscriptions: 0.0,
         }
     }
 }

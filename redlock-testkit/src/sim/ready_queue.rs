@@ -42,13 +42,13 @@ impl ReadyQueue {
     }
 
     /// Removes a random task.
-    pub(super) fn draw(&self, random: &SimRandom) -> Option<TaskId> {
+    pub(super) fn pop_random(&self, random: &SimRandom) -> Option<TaskId> {
         let mut ready = lock(&self.0);
         match ready.len() {
             0 => None,
             1 => ready.pop(),
-            several => {
-                let index = random.below(several as u64) as usize;
+            len => {
+                let index = random.below(len as u64) as usize;
                 Some(ready.swap_remove(index))
             }
         }

@@ -8,14 +8,14 @@ use redlock_core::Moment;
 #[derive(Debug, Default)]
 pub(super) struct Service {
     /// How long each request takes.
-    pub(super) time: Duration,
+    pub(super) duration: Duration,
     busy_until: Moment,
 }
 
 impl Service {
     /// Accepts a request that arrives now, and returns when it is executed.
     pub(super) fn accept(&mut self, now: Moment) -> Moment {
-        self.busy_until = self.busy_until.max(now).after(self.time);
+        self.busy_until = self.busy_until.max(now).after(self.duration);
         self.busy_until
     }
 }

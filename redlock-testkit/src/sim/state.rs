@@ -103,11 +103,11 @@ impl SimState {
     pub(super) fn begin_step(&mut self, random: &SimRandom, kind: StepKind, id: u64) {
         self.steps += 1;
         if !self.step_time.is_zero() {
-            let took = random.between(Duration::ZERO, self.step_time);
-            self.now = self.now.after(took);
+            let elapsed = random.between(Duration::ZERO, self.step_time);
+            self.now = self.now.after(elapsed);
         }
         let now = u64::try_from(self.now.since_origin().as_nanos()).unwrap_or(u64::MAX);
-        self.log.numbers([kind as u64, id, now]);
+        self.log.hash_numbers([kind as u64, id, now]);
     }
 
     /// Schedules an event. An event that would never fire is returned, so that the caller can drop
@@ -124,7 +124,7 @@ impl SimState {
         self.event_count += 1;
         let key = EventKey {
             at,
-            rank: random.number(),
+            rank: random.next_u64(),
             number: self.event_count,
         };
         self.events.insert(key, event);
@@ -165,7 +165,7 @@ impl SimState {
         let start = START + Duration::from_secs(24 * 3600 * days.min(10_000));
         let start = u64::try_from(start.as_nanos()).unwrap_or(u64::MAX);
         self.clients.push(ClientState {
-            clock: SteppableClock::starting(self.now, ServerTime::from_nanos(start)),
+            clock: SteppableClock::with_reading(self.now, ServerTime::from_nanos(start)),
             frozen_until: None,
             deferred: Vec::new(),
         });
@@ -176,8 +176,8 @@ impl SimState {
         self.clients[client].clock.set_rate(self.now, rate);
     }
 
-    pub(super) fn step_clock_forward(&mut self, client: ClientId, by: Duration) {
-        self.clients[client].clock.step_forward(self.now, by);
+    pub(super) fn step_clock_forward(&mut self, client: ClientId, duration: Duration) {
+        self.clients[client].clock.step_forward(self.now, duration);
     }
 
     /// Reads a client's clock.
@@ -191,7 +191,7 @@ impl SimState {
         let reading = u64::try_from(moment.since_origin().as_nanos()).unwrap_or(u64::MAX);
         self.clients[client]
             .clock
-            .when(ServerTime::from_nanos(reading))
+            .true_time(ServerTime::from_nanos(reading))
     }
 
     pub(super) fn freeze(&mut self, client: ClientId, random: &SimRandom, until: Moment) {

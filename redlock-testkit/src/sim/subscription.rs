@@ -48,7 +48,7 @@ impl SimSubscription {
 
     /// Ends the stream immediately. The node finds out when the unsubscribe message arrives.
     fn close(self: Arc<Self>) {
-        self.buffer.end();
+        self.buffer.close();
         let link = Arc::clone(&self.link);
         let resource = self.resource.clone();
         let sink: Arc<dyn NotificationSink> = self;
@@ -60,10 +60,10 @@ impl NotificationSink for SimSubscription {
     fn notify(&self, notification: Notification) {
         let network = self.link.network();
         let random = self.link.sim.random();
-        if self.link.is_cut() || random.chance(network.lose_notification) {
+        if self.link.is_partitioned() || random.chance(network.drop_notification) {
             return;
         }
-        if random.chance(network.end_streams) {
+        if random.chance(network.close_subscriptions) {
             return self.siblings.close_all();
         }
         let copies = if random.chance(network.duplicate_notification) {
@@ -81,13 +81,13 @@ impl NotificationSink for SimSubscription {
         }
     }
 
-    /// Ends the stream even if the link is cut, since a client detects a dead connection on its
-    /// own.
-    fn end(&self) {
+    /// Ends the stream even if the link is partitioned, since a client detects a dead connection on
+    /// its own.
+    fn close(&self) {
         let connection = self.link.connection();
         let arrival = self.link.arrival(connection, MessageKind::Notification);
         let buffer = Arc::clone(&self.buffer);
-        self.link.sim.at(arrival, move || buffer.end());
+        self.link.sim.at(arrival, move || buffer.close());
     }
 }
 

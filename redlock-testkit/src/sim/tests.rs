@@ -15,7 +15,7 @@ const MS: Duration = Duration::from_millis(1);
 
 type SharedList<T> = Arc<Mutex<Vec<T>>>;
 
-fn order_of_tasks(seed: u64) -> (Vec<u32>, u64) {
+fn task_order(seed: u64) -> (Vec<u32>, u64) {
     let sim = SimRuntime::new(seed);
     let finished: SharedList<u32> = Arc::default();
     for task in 0..8 {
@@ -34,8 +34,8 @@ fn order_of_tasks(seed: u64) -> (Vec<u32>, u64) {
 
 #[test]
 fn the_seed_determines_the_order_of_tasks() {
-    assert_eq!(order_of_tasks(1), order_of_tasks(1));
-    let orders: std::collections::BTreeSet<_> = (0..20).map(order_of_tasks).collect();
+    assert_eq!(task_order(1), task_order(1));
+    let orders: std::collections::BTreeSet<_> = (0..20).map(task_order).collect();
     assert_eq!(orders.len(), 20);
 }
 
@@ -98,7 +98,7 @@ fn a_frozen_client_pauses_while_others_continue() {
         *woken.lock().unwrap(),
         [("other", 5 * MS), ("frozen", 20 * MS)]
     );
-    sim.shut_down();
+    sim.shutdown();
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn no_timer_fires_on_a_stopped_clock() {
     sim.after_each_step(move || assert!(watched.steps() < 10, "the task is polled in a loop"));
     sim.run_until_idle();
     assert_eq!(woken.load(Ordering::Relaxed), 0);
-    sim.shut_down();
+    sim.shutdown();
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn hooks_run_after_each_step_and_cause_no_stalls() {
     });
     assert_eq!(u64::from(calls.load(Ordering::Relaxed)), sim.steps());
     assert_eq!(sim.steps(), 3);
-    sim.shut_down();
+    sim.shutdown();
 }
 
 #[test]
@@ -217,8 +217,8 @@ fn steps_take_the_configured_time() {
     sim.step_time(MS);
     let start = sim.now();
     sim.block_on(async {});
-    let took = sim.now().since(start);
-    assert!(took > Duration::ZERO && took <= MS);
+    let elapsed = sim.now().since(start);
+    assert!(elapsed > Duration::ZERO && elapsed <= MS);
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn a_timer_in_the_distant_future_never_fires() {
         .unwrap();
     sim.run_until_idle();
     assert!(sim.now() < Moment::at(Duration::from_secs(3601)));
-    sim.shut_down();
+    sim.shutdown();
 }
 
 #[test]
@@ -249,17 +249,17 @@ fn a_shutdown_drops_all_tasks_and_rejects_new_ones() {
     })
     .unwrap();
     sim.run_until_idle();
-    sim.shut_down();
+    sim.shutdown();
     assert_eq!(Arc::strong_count(&value), 1);
     assert_eq!(sim.spawn(async {}), Err(NoRuntime));
 }
 
 #[test]
-fn notes_change_the_hash_and_can_be_kept() {
-    let hash = |note: &str| {
+fn log_messages_change_the_hash_and_can_be_recorded() {
+    let hash = |message: &str| {
         let sim = SimRuntime::new(0);
-        sim.keep_log();
-        sim.note(format_args!("{note}"));
+        sim.record_log();
+        sim.log(format_args!("{message}"));
         (sim.log_hash(), sim.log_lines())
     };
     assert_eq!(hash("a"), hash("a"));
@@ -284,7 +284,7 @@ fn fencing_works_over_the_simulated_network() {
     for _ in 0..2 {
         let guard = sim.block_on(lock.try_acquire()).unwrap().unwrap();
         fences.push(guard.fence());
-        // After this pause, the last node has answered too.
+        // After this delay, the last node has responded too.
         sim.block_on(sim.sleep(1000 * MS));
         sim.block_on(guard.release());
         let raised: u64 = cluster

@@ -23,9 +23,9 @@ pub(super) struct Transport {
     network: Arc<Mutex<Network>>,
     /// When the last message of each kind arrives, for each connection.
     connections: Mutex<Vec<[Moment; 3]>>,
-    pub(super) cut: AtomicBool,
+    pub(super) partitioned: AtomicBool,
     /// Added to the latency of each message.
-    pub(super) distance: Mutex<Duration>,
+    pub(super) extra_latency: Mutex<Duration>,
 }
 
 /// Messages of one kind keep their order on a connection.
@@ -54,8 +54,8 @@ impl Transport {
             service: Arc::clone(service),
             network: Arc::clone(network),
             connections: Mutex::default(),
-            cut: AtomicBool::new(false),
-            distance: Mutex::default(),
+            partitioned: AtomicBool::new(false),
+            extra_latency: Mutex::default(),
         }
     }
 
@@ -73,11 +73,11 @@ impl Transport {
     {
         let network = self.network();
         let random = self.sim.random();
-        self.sim.remark(format_args!(
+        self.sim.log_unhashed(format_args!(
             "  to {}: {name} {arguments:?}",
             self.node.label()
         ));
-        if self.is_cut() {
+        if self.is_partitioned() {
             return drop(reply);
         }
         if !self.node.is_reachable() && random.chance(0.5) {
@@ -85,8 +85,8 @@ impl Transport {
             return self.fail(reply, error.with_delivery(Delivery::NotSent));
         }
         let connection = self.connection();
-        if random.chance(network.lose_request) {
-            return self.lose(reply);
+        if random.chance(network.drop_request) {
+            return self.drop_message(reply);
         }
         if random.chance(network.duplicate) {
             let another = usize::from(network.connections > 1 && random.chance(0.5));
@@ -106,7 +106,7 @@ impl Transport {
         let arrival = self.arrival(connection, MessageKind::Request);
         let link = Arc::clone(self);
         self.execute(arrival, move || {
-            link.sim.remark(format_args!(
+            link.sim.log_unhashed(format_args!(
                 "  {} received {name} {arguments:?}",
                 link.node.label()
             ));
@@ -145,15 +145,15 @@ impl Transport {
         result: Result<T, NodeError>,
         reply: Option<ReplySender<T>>,
     ) {
-        self.sim.remark(format_args!(
+        self.sim.log_unhashed(format_args!(
             "  {} responded with {result:?}",
             self.node.label()
         ));
         let Some(reply) = reply else { return };
-        if self.is_cut() {
+        if self.is_partitioned() {
             drop(reply);
-        } else if self.sim.random().chance(self.network().lose_reply) {
-            self.lose(reply);
+        } else if self.sim.random().chance(self.network().drop_reply) {
+            self.drop_message(reply);
         } else {
             // The request has already been sent, so the caller sees every error except a refusal as
             // a closed connection.
@@ -168,8 +168,8 @@ impl Transport {
     }
 
     /// Drops a message. Either the connection closes or the caller never gets a response.
-    fn lose<T: Send + 'static>(&self, reply: ReplySender<T>) {
-        if self.sim.random().chance(self.network().silence) {
+    fn drop_message<T: Send + 'static>(&self, reply: ReplySender<T>) {
+        if self.sim.random().chance(self.network().blackhole) {
             drop(reply);
         } else {
             self.fail(reply, self.node.error(FailureKind::Closed));
@@ -178,8 +178,8 @@ impl Transport {
 
     /// Returns an error to the caller, possibly before its request reaches the node.
     fn fail<T: Send + 'static>(&self, reply: ReplySender<T>, error: NodeError) {
-        let longest = self.network().max_latency / 4;
-        let after = self.sim.random().between(Duration::ZERO, longest);
+        let max_delay = self.network().max_latency / 4;
+        let after = self.sim.random().between(Duration::ZERO, max_delay);
         self.sim.at(self.sim.now().after(after), move || {
             drop(reply.send(Err(error)))
         });
@@ -210,7 +210,7 @@ impl Transport {
         } else {
             random.between(network.min_latency, network.max_latency)
         };
-        let latency = latency + *lock(&self.distance);
+        let latency = latency + *lock(&self.extra_latency);
         let mut connections = lock(&self.connections);
         if connections.len() <= connection {
             connections.resize(connection + 1, [Moment::ORIGIN; 3]);
@@ -225,8 +225,8 @@ impl Transport {
         *lock(&self.network)
     }
 
-    pub(super) fn is_cut(&self) -> bool {
-        self.cut.load(Ordering::Relaxed)
+    pub(super) fn is_partitioned(&self) -> bool {
+        self.partitioned.load(Ordering::Relaxed)
     }
 }
 

@@ -69,7 +69,7 @@ async fn all_replies_are_lost() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for node in 0..3 {
-        nodes.script(node, RequestKind::Acquire, Fault::LoseReply);
+        nodes.script(node, RequestKind::Acquire, Fault::DropReply);
     }
     let error = redlock.lock("r").try_acquire().await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");

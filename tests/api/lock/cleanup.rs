@@ -37,7 +37,7 @@ async fn a_failed_release_is_repeated() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for node in 0..3 {
-        let lost = [Fault::LoseRequest, Fault::LoseRequest];
+        let lost = [Fault::DropRequest, Fault::DropRequest];
         nodes.0[node].script(RequestKind::Release, lost);
     }
     let release = redlock.lock("r").await.unwrap().release().await;
@@ -108,7 +108,7 @@ async fn the_release_after_a_late_grant_is_repeated_until_the_key_would_expire()
     nodes.memory(2).hang();
     redlock.lock("r").await.unwrap().release().await;
     sleep(1990 * MS).await;
-    nodes.0[2].script(RequestKind::Release, [Fault::LoseRequest; 3]);
+    nodes.0[2].script(RequestKind::Release, [Fault::DropRequest; 3]);
     nodes.memory(2).resume();
     nodes.assert_clean(&redlock).await;
 }
@@ -120,7 +120,7 @@ async fn the_clean_up_after_a_late_grant_lasts_as_long_as_its_key() {
     nodes.memory(2).hang();
     redlock.lock("r").await.unwrap().release().await;
     sleep(1990 * MS).await;
-    nodes.0[2].rule(|_, _| Fault::LoseRequest);
+    nodes.0[2].rule(|_, _| Fault::DropRequest);
     nodes.memory(2).resume();
     sleep(500 * MS).await;
     assert_eq!(
@@ -141,7 +141,7 @@ async fn the_clean_up_after_a_late_grant_lasts_as_long_as_its_key() {
 async fn the_release_of_a_lock_with_a_short_ttl_is_repeated() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    nodes.0[2].script(RequestKind::Release, [Fault::LoseRequest; 2]);
+    nodes.0[2].script(RequestKind::Release, [Fault::DropRequest; 2]);
     let lock = nodes.builder().build().unwrap().lock("r").ttl(40 * MS);
     let guard = lock.clone().await.unwrap();
     let start = Instant::now();
@@ -322,9 +322,9 @@ async fn a_hanging_node_has_a_bounded_number_of_pending_calls() {
     assert_eq!(nodes.count_keys(), 0);
 
     // Releases on the other nodes are still repeated.
-    nodes.script(0, RequestKind::Release, Fault::LoseRequest);
+    nodes.script(0, RequestKind::Release, Fault::DropRequest);
     nodes.script(1, RequestKind::Acquire, Fault::DelayReply(50 * MS));
-    nodes.script(1, RequestKind::Release, Fault::LoseRequest);
+    nodes.script(1, RequestKind::Release, Fault::DropRequest);
     redlock
         .lock("last")
         .try_acquire()

@@ -74,7 +74,7 @@ async fn a_failed_extension_does_not_change_the_lock() {
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
     nodes.memory(0).hang();
-    nodes.script(1, RequestKind::Extend, Fault::LoseRequest);
+    nodes.script(1, RequestKind::Extend, Fault::DropRequest);
     sleep(100 * MS).await;
     let error = guard.extend(SECOND).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
@@ -171,7 +171,7 @@ async fn a_lease_extended_by_less_is_released_until_its_first_end() {
             "an extension never shortens a lock"
         );
         nodes.0[2].rule(|operation, _| match operation {
-            RequestKind::Release => Fault::LoseRequest,
+            RequestKind::Release => Fault::DropRequest,
             _ => Fault::None,
         });
         assert!(redlock.release(&lease).await.is_released());
@@ -287,13 +287,13 @@ async fn a_lease_of_a_lost_lock_contains_the_reason() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
-    assert_eq!(guard.lease().earlier_loss(), None);
+    assert_eq!(guard.lease().loss_reason(), None);
     nodes.memory(0).evict(guard.resource());
     nodes.memory(1).evict(guard.resource());
     guard.extend(SECOND).await.unwrap_err();
-    assert_eq!(guard.lease().earlier_loss(), Some(LossReason::QuorumLost));
+    assert_eq!(guard.lease().loss_reason(), Some(LossReason::QuorumLost));
     let lease = guard.into_lease();
-    assert_eq!(lease.earlier_loss(), Some(LossReason::QuorumLost));
+    assert_eq!(lease.loss_reason(), Some(LossReason::QuorumLost));
     let error = redlock.adopt(&lease).await.unwrap_err();
     assert!(
         matches!(

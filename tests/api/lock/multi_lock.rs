@@ -411,7 +411,7 @@ async fn a_late_grant_is_released_completely() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.script(0, RequestKind::Acquire, Fault::DelayRequest(80 * MS));
-    nodes.script(1, RequestKind::Acquire, Fault::LoseReply);
+    nodes.script(1, RequestKind::Acquire, Fault::DropReply);
     let error = redlock
         .lock_all(["a", "b"])
         .try_acquire()

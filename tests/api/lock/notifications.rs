@@ -79,7 +79,7 @@ async fn without_notifications_a_waiter_tries_when_the_lock_expires() {
     let here = nodes.redlock();
     let there = nodes.redlock();
     for node in 0..3 {
-        nodes.memory(node).lose_notifications(u64::MAX);
+        nodes.memory(node).drop_notifications(u64::MAX);
     }
     let start = Instant::now();
     std::mem::forget(here.lock("r").await.unwrap());
@@ -143,8 +143,8 @@ async fn a_waiter_tries_again_after_it_has_resubscribed() {
     });
     sleep(10 * MS).await;
     for node in 0..3 {
-        nodes.memory(node).lose_notifications(u64::MAX);
-        nodes.memory(node).cut_subscriptions();
+        nodes.memory(node).drop_notifications(u64::MAX);
+        nodes.memory(node).close_subscriptions();
     }
     let start = Instant::now();
     guard.release().await;

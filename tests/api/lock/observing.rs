@@ -434,7 +434,7 @@ async fn cause_all_events(nodes: &Nodes, redlock: &Redlock) {
     assert!(redlock.flush(FLUSH_LIMIT).await);
     let guard = redlock.lock("s").await.unwrap();
     for node in 0..2 {
-        nodes.script(node, RequestKind::Extend, Fault::LoseReply);
+        nodes.script(node, RequestKind::Extend, Fault::DropReply);
         nodes.memory(node).crash();
     }
     sleep(400 * MS).await;

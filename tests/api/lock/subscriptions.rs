@@ -65,7 +65,7 @@ fn subscriptions_of_an_ended_runtime_can_be_dropped_on_another() {
         }
         assert!((&mut second_waiter).now_or_never().is_none());
         // Starts a timer for the next subscription.
-        nodes[0].cut_subscriptions();
+        nodes[0].close_subscriptions();
         assert!((&mut first_waiter).now_or_never().is_none());
     });
     drop(first_waiter);

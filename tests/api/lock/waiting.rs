@@ -145,7 +145,7 @@ async fn releasing_a_possible_grant_does_not_delay_the_caller() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.occupy([0, 1], "r", SECOND).await;
-    nodes.script(2, RequestKind::Acquire, Fault::LoseReply);
+    nodes.script(2, RequestKind::Acquire, Fault::DropReply);
     nodes.script(2, RequestKind::Release, Fault::DelayRequest(40 * MS));
     let start = Instant::now();
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());

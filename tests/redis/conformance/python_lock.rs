@@ -24,5 +24,5 @@ pub(super) fn subject() -> OnServer {
 
 redlock_testkit::conformance_tests! {
     subject(),
-    lacking: fencing, quarantine, multi_lock, notifications, queue
+    skip: fencing, quarantine, multi_lock, notifications, queue
 }

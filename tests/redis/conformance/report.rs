@@ -11,11 +11,11 @@ use crate::connections::kind::Kind;
 #[ignore = "slow"]
 async fn exhaustive_report() {
     let columns = [
-        Report::of("redis-rs", async || OnServer::of(Kind::RedisUrl)).await,
-        Report::of("fred", async || OnServer::of(Kind::FredUrl)).await,
-        Report::of("python lock", async || python_lock::subject()).await,
+        Report::run("redis-rs", async || OnServer::of(Kind::RedisUrl)).await,
+        Report::run("fred", async || OnServer::of(Kind::FredUrl)).await,
+        Report::run("python lock", async || python_lock::subject()).await,
     ];
     let report = columns.into_iter().fold(Report::default(), Report::merge);
     println!("\n{report}\n");
-    assert!(report.is_sound(), "{report}");
+    assert!(report.passed(), "{report}");
 }

@@ -17,7 +17,7 @@ use redlocks::{
     adapter::{ClientError, Command, Connection, Node, ServerCache, Value},
     redis_rs::RedisNode,
 };
-use redlocks_examples::custom_redis_client::Managed;
+use redlocks_examples::custom_redis_client::ManagerAdapter;
 use redlocks_tests::{
     adapter::{PATIENCE, clients::redis_client, cluster_url, patient},
     patient::{MS, builder, wait_until},
@@ -252,9 +252,9 @@ fn independent_client(url: &str) -> Redlock {
     builder().node(node).build().unwrap()
 }
 
-async fn custom_adapter(server: &Server) -> Managed {
+async fn custom_adapter(server: &Server) -> ManagerAdapter {
     let client = redis_0_32::Client::open(server.url()).unwrap();
-    Managed(client.get_connection_manager().await.unwrap())
+    ManagerAdapter(client.get_connection_manager().await.unwrap())
 }
 
 async fn keep_writing(mut connection: impl ConnectionLike) {
@@ -267,7 +267,7 @@ async fn keep_writing(mut connection: impl ConnectionLike) {
 /// A connection that sends every command, but can be told to keep returning an earlier reply.
 #[derive(Clone)]
 struct Replaying {
-    connection: Managed,
+    connection: ManagerAdapter,
     replies: Arc<Mutex<Replies>>,
 }
 

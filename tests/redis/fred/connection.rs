@@ -51,12 +51,12 @@ async fn the_error_of_another_command_is_not_taken_for_a_refusal() {
 async fn a_command_after_the_end_of_the_connection_fails() {
     let mut server = Server::start().unwrap();
     let Opened {
-        connection, ended, ..
+        connection, closed, ..
     } = connect(&server).await;
     assert!(connection.send(&Command::new("PING")).await.is_ok());
     assert!(!connection.is_closed());
     server.kill();
-    ended.await;
+    closed.await;
     assert!(connection.is_closed());
     let error = connection.send(&Command::new("PING")).await.unwrap_err();
     assert!(

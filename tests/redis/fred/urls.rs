@@ -7,13 +7,22 @@ use crate::helpers::expect_problem;
 #[test]
 fn urls_that_fred_cannot_use_are_invalid() {
     for (url, problem) in [
-        ("redis://:secret@h/256", UrlProblem::HighDatabase),
+        ("redis://:secret@h/256", UrlProblem::DatabaseOutOfRange),
         ("rediss://:secret@h#insecure", UrlProblem::Insecure),
-        ("redis://:a%20secret@h?protocol=resp3", UrlProblem::Login),
-        ("redis://:a%22secret@h?protocol=resp3", UrlProblem::Login),
+        (
+            "redis://:a%20secret@h?protocol=resp3",
+            UrlProblem::Credentials,
+        ),
+        (
+            "redis://:a%22secret@h?protocol=resp3",
+            UrlProblem::Credentials,
+        ),
         ("redis://%FFsecret@h", UrlProblem::Settings),
         #[cfg(unix)]
-        ("unix:///path?db=256&pass=secret", UrlProblem::HighDatabase),
+        (
+            "unix:///path?db=256&pass=secret",
+            UrlProblem::DatabaseOutOfRange,
+        ),
         #[cfg(unix)]
         ("unix:///%FFsecret", UrlProblem::Settings),
     ] {

@@ -22,7 +22,7 @@ use crate::helpers::{HOUR, exists, has_ttl, pttl, resource, token, ttl, until};
 
 /// A node with signals that do not expire during a test.
 fn node(server: &Server) -> PythonLockNode {
-    open(&server.url()).signal_lifetime(ttl(HOUR))
+    open(&server.url()).signal_ttl(ttl(HOUR))
 }
 
 /// A node with timeouts that are long enough for a busy machine.
@@ -97,7 +97,7 @@ async fn each_release_leaves_one_signal_for_its_lifetime() {
         (open(&server.url()), Duration::from_secs(1)),
         (node(&server), Duration::from_millis(HOUR)),
         (
-            node(&server).signal_lifetime(ttl(500)),
+            node(&server).signal_ttl(ttl(500)),
             Duration::from_millis(500),
         ),
     ];
@@ -265,7 +265,7 @@ async fn without_permission_for_signals_locks_can_be_released() {
         .start()
         .unwrap();
     for user in ["signal", "push", "end", "enough"] {
-        let node = open(&server.url_of(user).unwrap()).signal_lifetime(ttl(HOUR));
+        let node = open(&server.url_of(user).unwrap()).signal_ttl(ttl(HOUR));
         take(&node, "mine").await;
         if user == "end" {
             server

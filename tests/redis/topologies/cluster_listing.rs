@@ -442,14 +442,14 @@ async fn a_cluster_conforms_to_the_rules_for_lists(adapter: Adapter) {
 }
 
 const RULES: [&str; 8] = [
-    "a_list_contains_all_locks",
-    "a_list_contains_the_locks_with_the_prefix",
-    "a_list_contains_no_counters",
-    "a_long_list_has_several_pages",
-    "a_list_is_complete_while_other_locks_change",
-    "a_reset_deletes_the_lock_and_returns_the_token",
-    "after_a_reset_the_old_token_is_refused",
-    "a_reset_notifies_subscribers",
+    "list_returns_all_locks",
+    "list_filters_by_prefix",
+    "list_excludes_counters",
+    "long_list_spans_multiple_pages",
+    "list_is_complete_despite_concurrent_changes",
+    "reset_deletes_lock_and_returns_token",
+    "reset_invalidates_old_token",
+    "reset_notifies_subscribers",
 ];
 
 each_adapter!(

@@ -99,7 +99,7 @@ pub(crate) fn run(recorder: &Recorder, counters: FenceCounters) {
                 .node_timeout(ttl * 3 / 4)
                 .retry(Retry::none())
                 .renewal(Renewal::off())
-                .random(Arc::new(SimRandom::new(random.number())))
+                .random(Arc::new(SimRandom::new(random.next_u64())))
                 .runtime(client.shared())
                 .build()
                 .expect("the settings are valid"),
@@ -172,7 +172,7 @@ impl Worker {
         let fence = guard.fence().get();
         let client = format!("client {}", self.number);
         let granted = self.sim.now();
-        self.sim.note(format_args!("{client} has fence {fence}"));
+        self.sim.log(format_args!("{client} has fence {fence}"));
         self.history
             .grant(Grant::new(client, named("r"), fence, requested, granted));
         self.recorder.saw("acquired");
@@ -220,9 +220,9 @@ fn slow_network(random: &SimRandom, ttl: Duration) -> Network {
         max_latency: ttl / 10,
         spikes: up_to(0.3),
         max_spike: ttl * 2,
-        lose_request: up_to(0.05),
-        lose_reply: up_to(0.1),
-        silence: up_to(1.0),
+        drop_request: up_to(0.05),
+        drop_reply: up_to(0.1),
+        blackhole: up_to(1.0),
         close_early: up_to(0.1),
         duplicate: up_to(0.4),
         connections: 1 + index(random, 3),

@@ -85,7 +85,7 @@ impl<W: Fn(&Recorder, F) + Sync, F: Copy + Sync> Scenario<W, F> {
     pub(crate) fn run_seed(&self, seed: u64, logging: Logging) -> RunOutcome {
         let recorder = Recorder::new(seed);
         if logging == Logging::Lines {
-            recorder.sim().keep_log();
+            recorder.sim().record_log();
         }
         let workload = AssertUnwindSafe(|| (self.workload)(&recorder, self.faults));
         if catch_unwind(workload).is_err() {

@@ -82,7 +82,7 @@ pub(crate) fn schedule(
             2 if !settings.calls_return() => {
                 let link = links[index(random, settings.nodes)].clone();
                 let broken = link.clone();
-                at(start, Box::new(move || link.cut()));
+                at(start, Box::new(move || link.partition()));
                 sim.at(end, move || broken.heal());
             }
             _ => {

@@ -59,7 +59,7 @@ impl Fleet {
     /// A process that is this much further from the nodes than the others.
     pub(crate) fn builder(&self, distance: Duration) -> RedlockBuilder {
         let links = self.cluster.links();
-        links.iter().for_each(|link| link.distance(distance));
+        links.iter().for_each(|link| link.extra_latency(distance));
         self.builder_on(links)
     }
 
@@ -77,7 +77,7 @@ impl Fleet {
         &self,
         links: impl IntoIterator<Item = impl LockNode>,
     ) -> RedlockBuilder {
-        let random = Arc::new(SimRandom::new(self.sim.random().number()));
+        let random = Arc::new(SimRandom::new(self.sim.random().next_u64()));
         Redlock::builder()
             .nodes(links)
             .runtime(self.sim.shared())
@@ -169,7 +169,7 @@ pub(crate) struct ShutDownOnDrop(pub(crate) SimRuntime);
 
 impl Drop for ShutDownOnDrop {
     fn drop(&mut self) {
-        self.0.shut_down();
+        self.0.shutdown();
     }
 }
 

@@ -152,7 +152,7 @@ impl Recorder {
             steps: self.sim.steps(),
             log: self.sim.log_lines(),
         };
-        self.sim.shut_down();
+        self.sim.shutdown();
         outcome
     }
 

@@ -177,7 +177,7 @@ impl Settings {
         let network = &self.network;
         let calls_know_the_outcome = network.close_early == 0.0 && network.duplicate == 0.0;
         let in_time = network.max_spike.max(network.max_latency) <= ttl / 4;
-        let fails = self.crashes || network.lose_request > 0.0 || network.lose_reply > 0.0;
+        let fails = self.crashes || network.drop_request > 0.0 || network.drop_reply > 0.0;
         let releases_succeed = !fails || ttl >= ENOUGH_FOR_RELEASES;
         calls_know_the_outcome && in_time && releases_succeed && !self.leases
     }
@@ -193,7 +193,7 @@ impl Settings {
 
     /// Whether every call returns, at least with an error.
     pub(crate) fn calls_return(&self) -> bool {
-        self.network.silence == 0.0
+        self.network.blackhole == 0.0
     }
 }
 
@@ -238,21 +238,21 @@ fn network(random: &SimRandom, node_timeout: Duration, ttl: Duration) -> Network
     match random.below(4) {
         0 => reliable,
         1 => Network {
-            lose_request: zero_or_often(random),
-            lose_reply: zero_or_often(random),
+            drop_request: zero_or_often(random),
+            drop_reply: zero_or_often(random),
             ..reliable
         },
         2 => Network {
-            lose_request: zero_or_often(random),
-            lose_reply: zero_or_often(random),
-            silence: 0.3,
+            drop_request: zero_or_often(random),
+            drop_reply: zero_or_often(random),
+            blackhole: 0.3,
             spikes: zero_or_often(random),
             max_spike: longest.max(ttl / 4),
             ..reliable
         },
         _ => Network {
-            lose_request: zero_or_often(random),
-            lose_reply: zero_or_often(random),
+            drop_request: zero_or_often(random),
+            drop_reply: zero_or_often(random),
             spikes: zero_or_often(random),
             max_spike: longest.max(ttl * 2),
             close_early: zero_or_often(random),

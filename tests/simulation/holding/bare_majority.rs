@@ -39,7 +39,7 @@ fn a_reset_ends_a_lock_while_one_node_is_down() {
             }
         });
         let links = fleet.cluster.links();
-        links[1].distance(2 * MS);
+        links[1].extra_latency(2 * MS);
         let operator = fleet.builder_on(links).build().unwrap();
         fleet.sim.advance(Duration::from_micros(micros));
         let _reset = fleet.sim.block_on(operator.reset("r")).unwrap();
@@ -88,7 +88,7 @@ fn run(recorder: &Recorder, contest: Contest, failure: Failure) {
     let holders = Log::default();
     for _ in 0..candidates {
         let links = fleet.cluster.links();
-        links[2].distance(distance);
+        links[2].extra_latency(distance);
         let lock = fleet.builder_on(links).ttl(ttl).build().unwrap().lock("r");
         compete(&fleet, lock, keep_from, holders.clone());
     }

@@ -200,7 +200,7 @@ fn run_program(
     } = *conditions;
     let cluster = SimCluster::new(sim, nodes);
     let client = sim.client();
-    let redlock = conditions.redlock(&cluster, &client, sim.random().number());
+    let redlock = conditions.redlock(&cluster, &client, sim.random().next_u64());
     // Nodes that need most of the node timeout get one attempt at a time. Several holders would not
     // have their locks before the faults begin.
     if variant != Variant::SlowsDown && usages.len() == 1 {
@@ -214,7 +214,7 @@ fn run_program(
                 redlock: redlock.clone(),
                 client: client.clone(),
                 conditions: *conditions,
-                random: SimRandom::new(sim.random().number()),
+                random: SimRandom::new(sim.random().next_u64()),
                 state: Mutex::default(),
             });
             client

@@ -158,7 +158,7 @@ fn expect_no_keys(fixture: fn(u64) -> CancellationTest, operation: impl AsyncFn(
             fixture.is_clean(),
             "seed {seed}: keys after {polls} polls and {pause:?}"
         );
-        fixture.sim.shut_down();
+        fixture.sim.shutdown();
         done
     });
 }
@@ -206,7 +206,7 @@ fn a_dropped_release_leaves_no_key() {
             fixture.is_clean(),
             "seed {seed}: keys after {polls} polls and {pause:?}"
         );
-        fixture.sim.shut_down();
+        fixture.sim.shutdown();
         done
     });
 }
@@ -223,7 +223,7 @@ fn a_dropped_release_of_a_lease_leaves_no_key() {
                 "seed {seed}: keys after {polls} polls and {pause:?}"
             );
         }
-        fixture.sim.shut_down();
+        fixture.sim.shutdown();
         done
     });
 }
@@ -257,7 +257,7 @@ fn a_vote_after_the_release_of_a_lease_expires_with_its_ttl() {
         recorder.saw_times("key left", fixture.keys() as u64);
         fixture.sim.advance(TTL);
         assert_eq!(fixture.keys(), 0, "seed {seed}");
-        fixture.sim.shut_down();
+        fixture.sim.shutdown();
     });
     scenario.run(50).expect_any("key left");
 }
@@ -281,7 +281,7 @@ fn a_dropped_extend_does_not_change_the_guard() {
             fixture.is_clean(),
             "seed {seed}: keys after {polls} polls and {pause:?}"
         );
-        fixture.sim.shut_down();
+        fixture.sim.shutdown();
         done
     });
 }
@@ -311,7 +311,7 @@ fn a_lease_can_be_released_after_a_dropped_adopt() {
             fixture.is_clean(),
             "seed {seed}: keys after {polls} polls and {pause:?}"
         );
-        fixture.sim.shut_down();
+        fixture.sim.shutdown();
         done
     });
 }
@@ -336,7 +336,7 @@ fn a_guard_can_outlive_its_redlock() {
             cluster.nodes().iter().all(|node| node.keys().is_empty()),
             "seed {seed}"
         );
-        sim.shut_down();
+        sim.shutdown();
     });
     scenario.run(20);
 }
@@ -347,7 +347,7 @@ fn a_forgotten_guard_leaves_its_keys() {
     let fixture = CancellationTest::new(1);
     std::mem::forget(fixture.acquire());
     assert!(!fixture.is_clean());
-    fixture.sim.shut_down();
+    fixture.sim.shutdown();
 }
 
 /// A body that needs three polls.

@@ -126,13 +126,13 @@ impl ClientWorkload {
         let start = self.sim.now();
         let steps = self.sim.steps();
         let stalled = self.sim.stalled();
-        self.sim.note(format_args!(
+        self.sim.log(format_args!(
             "client {} begins {name}, cancel: {cancel:?}",
             self.number
         ));
         let result = self.until_cancelled(cancel, call).await;
         self.sim
-            .note(format_args!("client {} ends {name}", self.number));
+            .log(format_args!("client {} ends {name}", self.number));
         let now = self.sim.now();
         let took = self.sim.now().since(start);
         let steps = u32::try_from(self.sim.steps() - steps).unwrap_or(u32::MAX);

@@ -35,7 +35,7 @@ struct SimRun {
 pub(crate) fn run(recorder: &Recorder, draw: impl Fn(&SimRandom) -> Settings) {
     let sim = recorder.sim().clone();
     let settings = Arc::new(draw(sim.random()));
-    sim.note(format_args!("{settings:?}"));
+    sim.log(format_args!("{settings:?}"));
     let run = SimRun::new(recorder, settings);
     let alarm = recorder.alarm();
     run.sim.block_on(async {
@@ -78,7 +78,7 @@ impl SimRun {
         for (number, (client, links)) in clients.into_iter().enumerate() {
             client.clock_rate(clock_rate(random, settings.clock_error));
             all_links.extend(links.iter().cloned());
-            let tokens = Arc::new(TokenLog::new(random.number()));
+            let tokens = Arc::new(TokenLog::new(random.next_u64()));
             let redlock = settings
                 .redlock(&client)
                 .nodes(links.into_iter().map(|link| node(link, &client, &settings)))

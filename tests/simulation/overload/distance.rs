@@ -53,7 +53,7 @@ fn rate(fleet: &Fleet, redlock: &Redlock, seconds: u32) -> u32 {
     let random = fleet.sim.random();
     let successes = Log::default();
     for _ in 0..LOAD * seconds {
-        let lock = redlock.lock(random.number().to_string());
+        let lock = redlock.lock(random.next_u64().to_string());
         let successes = successes.clone();
         fleet.spawn(async move {
             if lock.await.is_ok() {

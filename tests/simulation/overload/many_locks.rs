@@ -177,7 +177,7 @@ impl Client {
         let sim = &self.fleet.sim;
         let successes = Log::default();
         for _ in 0..load * SECONDS {
-            let lock = self.redlock.lock(format!("r{}", sim.random().number()));
+            let lock = self.redlock.lock(format!("r{}", sim.random().next_u64()));
             let lock = match timeout {
                 Some(timeout) => lock.timeout(timeout),
                 None => lock,

@@ -129,7 +129,7 @@ fn futures_that_are_not_polled_do_not_delay_the_body_of_their_loop() {
                 stream::iter(0..500).map(|number| call(redlock.clone(), format!("r{number}")));
             let took = fleet.time(calls.buffer_unordered(width).for_each(|result| async {
                 result.unwrap();
-                let name = fleet.sim.random().number().to_string();
+                let name = fleet.sim.random().next_u64().to_string();
                 lock(redlock.clone(), name).await.unwrap();
             }));
             println!("{width} at a time: {took:?}");
@@ -186,7 +186,7 @@ fn distant_nodes_serve_many_calls_at_once() {
 fn a_distant_node_serves_many_calls_when_a_near_one_hangs() {
     let fleet = Fleet::new(3, MS);
     let links = fleet.cluster.links();
-    links[2].distance(200 * MS);
+    links[2].extra_latency(200 * MS);
     let redlock = fleet.builder_on(links).build().unwrap();
     drop(fleet.acquire(redlock.lock("first")));
     fleet.nodes()[0].hang();
@@ -285,7 +285,7 @@ impl SlowStore {
         let sim = &self.fleet.sim;
         let successes = Log::default();
         for _ in 0..load * SECONDS {
-            let number = sim.random().number();
+            let number = sim.random().next_u64();
             let process = sim.random().below(self.processes.len() as u64) as usize;
             let call = call(self.processes[process].clone(), format!("r{number}"));
             let successes = successes.clone();

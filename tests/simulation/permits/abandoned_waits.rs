@@ -123,7 +123,7 @@ impl Process {
             let number = process
                 .callers()
                 .began(process.number, wanted, process.sim.now());
-            process.sim.note(format_args!(
+            process.sim.log(format_args!(
                 "process {}: call {number} for {wanted}",
                 process.number
             ));
@@ -135,7 +135,7 @@ impl Process {
                     Either::Left((Err(error), _)) => panic!("{error}"),
                     Either::Right(_) => (Vec::new(), "cancelled"),
                 };
-            process.sim.note(format_args!("call {number}: {event}"));
+            process.sim.log(format_args!("call {number}: {event}"));
             process.callers().ended(number);
             process.recorder.saw(event);
             for guard in &guards {
@@ -164,7 +164,7 @@ impl Process {
     }
 
     fn die(&self) {
-        self.sim.note(format_args!("process {} dies", self.number));
+        self.sim.log(format_args!("process {} dies", self.number));
         self.client.freeze(FOREVER);
         let mut callers = self.callers();
         callers.dead.insert(self.number);

@@ -129,7 +129,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
         min_hold: Duration::ZERO,
         ..settings
     };
-    sim.note(format_args!(
+    sim.log(format_args!(
         "{tasks} tasks share a {shared:?} with {permits} permits: {settings:?}"
     ));
     sim.step_time(settings.step_time);
@@ -155,7 +155,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
             settings
                 .redlock(client)
                 .nodes(links.iter().cloned().map(given))
-                .random(Arc::new(SimRandom::new(random.number())))
+                .random(Arc::new(SimRandom::new(random.next_u64())))
                 .build()
                 .expect("the settings are valid")
         })

@@ -241,7 +241,7 @@ fn short_outages_do_not_add_up() {
     let mut waiter = ONE(&fleet.builder_on(links.clone()).build().unwrap());
     for _ in 0..10 {
         fleet.poll_for(5137 * MS, &mut waiter);
-        links.iter().for_each(SimLink::cut);
+        links.iter().for_each(SimLink::partition);
         fleet.poll_for(2 * SECOND, &mut waiter);
         links.iter().for_each(SimLink::heal);
     }

@@ -72,7 +72,7 @@ fn run(seed: u64, hold: Duration, faults: fn(&SimRuntime, &SimCluster)) -> Usage
         ..Usage::default()
     }));
     for process in 0..PROCESSES {
-        let random = Arc::new(SimRandom::new(sim.random().number()));
+        let random = Arc::new(SimRandom::new(sim.random().next_u64()));
         let redlock = Redlock::builder()
             .nodes(cluster.links())
             .runtime(sim.shared());

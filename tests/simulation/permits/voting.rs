@@ -63,7 +63,8 @@ impl Interceptor for PermitVoting {
                 if matches!(reply.vote, Vote::Granted { .. }) {
                     break;
                 }
-                let permit = Part::Permit(permit).of("", &Resource::new("s").expect("a name"));
+                let permit =
+                    Part::Permit(permit).resource("", &Resource::new("s").expect("a name"));
                 reply = link.call(&request_for(permit.clone())).await?;
                 self.given
                     .lock()

@@ -50,7 +50,7 @@ fn a_lease_is_lost_if_a_process_with_the_longer_list_adopts_it() {
 fn a_job_is_not_repeated_if_the_only_node_with_its_mark_is_slow() {
     let nodes = Nodes::new();
     let old = Process::new(&nodes.sim, &nodes.cluster, &[A, B]);
-    old.links[B].distance(150 * MS);
+    old.links[B].extra_latency(150 * MS);
     nodes.sim.block_on(async {
         for (redlock, expected) in [(nodes.redlock(&[B]), Some(())), (old.redlock, None)] {
             let once = redlock.once("report", 1, 10 * WINDOW);

@@ -152,7 +152,7 @@ impl Plan {
 fn run(recorder: &Recorder, plan: impl Fn(&SimRandom) -> Plan) {
     let sim = recorder.sim().clone();
     let plan = plan(sim.random());
-    sim.note(format_args!("{plan:?}"));
+    sim.log(format_args!("{plan:?}"));
     let cluster = SimCluster::new(&sim, 4);
     for node in cluster.nodes() {
         node.step_clock_forward(sim.random().between(Duration::ZERO, plan.clock_difference));
@@ -170,7 +170,7 @@ async fn execute(plan: &Plan, sim: &SimRuntime, cluster: &SimCluster, checker: &
     let mut fleet: Vec<_> = (0..PROCESSES).map(|_| start(plan.lists[0])).collect();
     sim.sleep(SECOND).await;
     for (step, &list) in plan.lists.iter().enumerate().skip(1) {
-        sim.note(format_args!("the rollout of {list:?} begins"));
+        sim.log(format_args!("the rollout of {list:?} begins"));
         for old in std::mem::take(&mut fleet) {
             fleet.push(start(list));
             let gap = random.between(Duration::ZERO, plan.longest_gap);
@@ -183,7 +183,7 @@ async fn execute(plan: &Plan, sim: &SimRuntime, cluster: &SimCluster, checker: &
                 old.stop().await;
             }
         }
-        sim.note(format_args!("the rollout of {list:?} is complete"));
+        sim.log(format_args!("the rollout of {list:?} is complete"));
         if step + 1 < plan.lists.len() {
             if plan.counters == Counters::Refresh {
                 let operator = Process::new(sim, cluster, list);

@@ -62,13 +62,13 @@ impl Process {
         let all = cluster.links();
         let links: Vec<SimLink> = list.iter().map(|&node| all[node].clone()).collect();
         for link in &links {
-            link.distance(sim.random().between(Duration::ZERO, 5 * MS));
+            link.extra_latency(sim.random().between(Duration::ZERO, 5 * MS));
         }
         let client = sim.client();
         let redlock = Redlock::builder()
             .nodes(links.clone())
             .runtime(client.shared())
-            .random(Arc::new(SimRandom::new(sim.random().number())))
+            .random(Arc::new(SimRandom::new(sim.random().next_u64())))
             .ttl(TTL)
             .timeout(60 * SECOND)
             .build()
@@ -184,7 +184,10 @@ impl RunningProcess {
     /// Ends the process at once. Its keys and tickets stay on the nodes.
     pub(super) fn crash(self) {
         self.process.client.freeze(3600 * SECOND);
-        self.process.links.iter().for_each(SimLink::end_streams);
+        self.process
+            .links
+            .iter()
+            .for_each(SimLink::close_subscriptions);
     }
 
     /// Ends the process when its calls have returned. Releases in the background are lost.

@@ -82,7 +82,7 @@ fn run(recorder: &Recorder, faults: fn(&Fleet, &[SimClient])) {
     let kinds: Vec<_> = (0..2 + index(random, 4))
         .map(|_| ClientKind::draw(random))
         .collect();
-    sim.note(format_args!("holds of {hold:?}, {kinds:?}"));
+    sim.log(format_args!("holds of {hold:?}, {kinds:?}"));
     let served_at = ServedAt::default();
     let start = |(number, kind)| start(&fleet, number, kind, hold, &served_at, recorder);
     let clients: Vec<_> = kinds.iter().copied().enumerate().map(start).collect();
@@ -133,7 +133,7 @@ fn start(
                 let Ok(guard) = lock.clone().await else {
                     continue;
                 };
-                sim.note(format_args!("process {number} is served"));
+                sim.log(format_args!("process {number} is served"));
                 recorder.acquired(number, &guard);
                 recorder.saw(EXPECTED_EVENTS[usize::from(!kind.polls)]);
                 served_at.lock().unwrap().insert(number, sim.now());
@@ -148,7 +148,9 @@ fn start(
 
 fn lock_of(fleet: &Fleet, client: &SimClient, kind: ClientKind) -> Lock {
     let links = fleet.cluster.links();
-    links.iter().for_each(|link| link.distance(kind.distance));
+    links
+        .iter()
+        .for_each(|link| link.extra_latency(kind.distance));
     let builder = if kind.polls {
         fleet.builder_on(links.into_iter().map(WithoutNotifications::on))
     } else {
@@ -172,10 +174,10 @@ fn lock_of(fleet: &Fleet, client: &SimClient, kind: ClientKind) -> Lock {
 fn disturb(fleet: &Fleet, clients: &[SimClient]) {
     let random = fleet.sim.random();
     fleet.cluster.network(Network {
-        lose_request: 0.05,
-        lose_reply: 0.05,
-        lose_notification: 0.2,
-        end_streams: 0.02,
+        drop_request: 0.05,
+        drop_reply: 0.05,
+        drop_notification: 0.2,
+        close_subscriptions: 0.02,
         ..Network::default()
     });
     fleet.sim.advance(random.between(SECOND, 2 * SECOND));

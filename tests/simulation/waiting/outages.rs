@@ -57,7 +57,7 @@ fn a_slow_node_that_is_needed_is_no_outage() {
         .unwrap();
     let _minority = fleet.acquire(other.lock("r"));
     let links = fleet.cluster.links();
-    links[2].distance(300 * MS);
+    links[2].extra_latency(300 * MS);
     let lock = fleet.builder_on(links).build().unwrap().lock("r");
     drop(fleet.acquire(lock.timeout(10 * SECOND)));
 }

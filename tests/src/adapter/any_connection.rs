@@ -77,9 +77,9 @@ impl<C: Connection + Into<AnyConnection>> Connector<AnyConnection> for AnyConnec
 
     async fn connect(&self, timeout: Duration) -> Result<Opened<AnyConnection>, ClientError> {
         let Opened {
-            connection, ended, ..
+            connection, closed, ..
         } = self.0.connect(timeout).await?;
-        Ok(Opened::until(ended, connection.into()))
+        Ok(Opened::with_close_signal(closed, connection.into()))
     }
 
     async fn subscriber(

@@ -49,7 +49,7 @@ impl StoreServer for Kubernetes {
     }
 
     /// A record in an unknown format. `tests/kubernetes` has a Lease without our label.
-    fn put_foreign(&self, store: &str, lock: &str) -> Result<(), ServerError> {
+    fn put_unrelated_data(&self, store: &str, lock: &str) -> Result<(), ServerError> {
         let key = record_key(lock);
         let metadata = json!({
             "name": key,
@@ -59,7 +59,7 @@ impl StoreServer for Kubernetes {
         self.admin().create_lease(store, &metadata).map(drop)
     }
 
-    fn read_foreign(&self, store: &str, lock: &str) -> Result<String, ServerError> {
+    fn read_unrelated_data(&self, store: &str, lock: &str) -> Result<String, ServerError> {
         let path = format!("{}/{}", Admin::leases(store), record_key(lock));
         Ok(self.admin().send("GET", &path, "")?.to_string())
     }

@@ -49,7 +49,7 @@ impl StoreServer for MySql {
         Ok(format!("{}?table={name}", self.application_url()))
     }
 
-    fn put_foreign(&self, store: &str, lock: &str) -> Result<(), ServerError> {
+    fn put_unrelated_data(&self, store: &str, lock: &str) -> Result<(), ServerError> {
         let columns = "id VARBINARY(64) PRIMARY KEY, data LONGBLOB, keep_until BIGINT";
         let row = format!("{}, 'foreign', {}", key_of(lock), i64::MAX);
         self.sql(&format!(
@@ -58,7 +58,7 @@ impl StoreServer for MySql {
         Ok(())
     }
 
-    fn read_foreign(&self, store: &str, lock: &str) -> Result<String, ServerError> {
+    fn read_unrelated_data(&self, store: &str, lock: &str) -> Result<String, ServerError> {
         self.sql(&format!(
             "SELECT * FROM {store} WHERE id = {}",
             key_of(lock)

@@ -6,7 +6,7 @@ mod locks;
 
 use std::collections::BTreeSet;
 
-use redlock_testkit::conformance::{Finding, Report, Rule, check};
+use redlock_testkit::conformance::{Outcome, Report, Rule, check};
 
 use crate::conformance::{
     defect::Defect::{self, *},
@@ -15,28 +15,28 @@ use crate::conformance::{
 
 #[tokio::test(start_paused = true)]
 async fn a_node_without_a_defect_follows_every_rule() {
-    let report = Report::of("sound", async || DefectiveStore::new(None)).await;
-    for (_, rule, finding) in report.findings() {
-        assert_eq!(*finding, Finding::Holds, "{rule:?}");
+    let report = Report::run("sound", async || DefectiveStore::new(None)).await;
+    for (_, rule, outcome) in report.outcomes() {
+        assert_eq!(*outcome, Outcome::Passed, "{rule:?}");
     }
-    assert!(report.is_sound());
+    assert!(report.passed());
 }
 
 #[tokio::test(start_paused = true)]
 async fn defects_break_the_expected_rules() {
     for (defect, name) in expected() {
         let rule = Rule::named(name).unwrap();
-        let finding = check(rule, &DefectiveStore::new(Some(defect))).await;
+        let outcome = check(rule, &DefectiveStore::new(Some(defect))).await;
         assert!(
-            matches!(finding, Finding::Broken(_)),
-            "{defect:?} {rule:?}: {finding:?}"
+            matches!(outcome, Outcome::Failed(_)),
+            "{defect:?} {rule:?}: {outcome:?}"
         );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn racing_threads_and_crashing_holders_find_these_defects() {
-    let rule = Rule::named("holders_take_turns").unwrap();
+    let rule = Rule::named("racing_holders_never_overlap").unwrap();
     for (defect, symptom) in [
         (OverwritesExpiredLocks, "another holder"),
         (BlocksBetweenReadAndWrite, "another holder"),
@@ -45,20 +45,20 @@ async fn racing_threads_and_crashing_holders_find_these_defects() {
         (OnlyInspectRemovesExpiredLocks, "still refused"),
         (CountersAreCached, "the counter went from"),
     ] {
-        let finding = check(rule, &DefectiveStore::new(Some(defect))).await;
+        let outcome = check(rule, &DefectiveStore::new(Some(defect))).await;
         assert!(
-            matches!(&finding, Finding::Broken(how) if how.contains(symptom)),
-            "{defect:?}: {finding:?}"
+            matches!(&outcome, Outcome::Failed(how) if how.contains(symptom)),
+            "{defect:?}: {outcome:?}"
         );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_never_answers_breaks_every_rule() {
-    let report = Report::of("silent", async || DefectiveStore::new(Some(NeverAnswers))).await;
-    for (_, rule, finding) in report.findings() {
+    let report = Report::run("silent", async || DefectiveStore::new(Some(NeverAnswers))).await;
+    for (_, rule, outcome) in report.outcomes() {
         assert!(
-            matches!(finding, Finding::Broken(how) if how.contains("check timed out")),
+            matches!(outcome, Outcome::Failed(how) if how.contains("check timed out")),
             "{rule:?}"
         );
     }

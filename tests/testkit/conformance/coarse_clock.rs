@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use redlock_testkit::conformance::{Finding, Rule, Subject, check};
+use redlock_testkit::conformance::{Outcome, Rule, Subject, check};
 use redlocks::{
     node::{LockNode, NodeError, async_trait},
     records::{
@@ -97,19 +97,19 @@ async fn holds(rule: &str, of_store: u64, of_subject: u64) -> bool {
         of_subject: Duration::from_secs(of_subject),
         ..Coarse::default()
     };
-    check(Rule::named(rule).unwrap(), &store).await == Finding::Holds
+    check(Rule::named(rule).unwrap(), &store).await == Outcome::Passed
 }
 
 #[tokio::test]
 async fn a_ttl_is_rounded_down_unless_the_store_declares_its_tolerance() {
-    let rule = "a_ttl_is_never_rounded_down";
+    let rule = "ttl_is_never_rounded_down";
     let results = tokio::join!(holds(rule, 0, 1), holds(rule, 1, 1));
     assert_eq!(results, (false, true));
 }
 
 #[tokio::test]
 async fn a_coarse_clock_is_accepted_only_from_a_subject_that_declares_it() {
-    let rule = "a_new_counter_starts_from_the_clock";
+    let rule = "new_counter_starts_from_clock";
     assert!(holds(rule, 1, 1).await);
     // If the machine pauses for a second at the wrong moment, the clock looks precise.
     let undeclared = tokio::join!(holds(rule, 1, 0), async {

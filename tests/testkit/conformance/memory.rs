@@ -5,7 +5,7 @@ use std::sync::Arc;
 use redlock_core::{LockNode, Resource, RestartPolicy, Runtime, TokioRuntime, Ttl, async_trait};
 use redlock_testkit::{
     MemoryNode,
-    conformance::{Lacking, Subject},
+    conformance::{Subject, Unsupported},
 };
 
 pub(crate) struct Memory(pub(crate) MemoryNode);
@@ -20,22 +20,22 @@ impl Subject for Memory {
         Arc::new(TokioRuntime::new())
     }
 
-    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Lacking> {
+    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Unsupported> {
         Ok(Arc::new(MemoryNode::named("b")))
     }
 
-    async fn open_in_quarantine(&self, max_ttl: Ttl) -> Result<Arc<dyn LockNode>, Lacking> {
+    async fn open_in_quarantine(&self, max_ttl: Ttl) -> Result<Arc<dyn LockNode>, Unsupported> {
         self.0.restart_policy(RestartPolicy::Quarantine { max_ttl });
         self.0.crash_with_data_loss();
         self.0.restart();
         Ok(self.open().await)
     }
 
-    async fn count_subscribers(&self, resource: &Resource) -> Result<usize, Lacking> {
+    async fn count_subscribers(&self, resource: &Resource) -> Result<usize, Unsupported> {
         Ok(self.0.subscriptions(resource))
     }
 
-    async fn make_unreachable(&self) -> Result<(), Lacking> {
+    async fn make_unreachable(&self) -> Result<(), Unsupported> {
         self.0.crash();
         Ok(())
     }
@@ -44,10 +44,10 @@ impl Subject for Memory {
 redlock_testkit::conformance_tests! {
     #[tokio::test(start_paused = true)]
     Memory(MemoryNode::named("a")),
-    lacking:
-        an_extension_adds_no_expiry,
-        other_data,
-        lost_scripts_are_loaded_again,
-        a_closed_connection_is_replaced,
-        no_credentials_are_shown
+    skip:
+        extend_never_adds_expiry,
+        unrelated_data,
+        flushed_scripts_are_reloaded,
+        node_reconnects_after_disconnect,
+        credentials_are_redacted
 }

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use redlock_testkit::conformance::{Finding, Report, Rule, Subject, check};
+use redlock_testkit::conformance::{Outcome, Report, Rule, Subject, check};
 use redlocks::node::{
     Capability, KeyState, LockNode, NodeError, NodeInfo, Operation, Reply, Request, Resource,
     Token, Vote, async_trait,
@@ -103,39 +103,36 @@ mod rules {
     redlock_testkit::conformance_tests! {
         #[tokio::test(start_paused = true)]
         Store(MinimalNode::default()),
-        lacking:
-            multi_lock, fencing, notifications, queue, admin, quarantine, server_id, other_data, outages,
-            an_extension_adds_no_expiry, no_credentials_are_shown,
-            lost_scripts_are_loaded_again, a_closed_connection_is_replaced
+        skip:
+            multi_lock, fencing, notifications, queue, admin, quarantine, server_id, unrelated_data,
+            outages, extend_never_adds_expiry, credentials_are_redacted,
+            flushed_scripts_are_reloaded, node_reconnects_after_disconnect
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_rules_of_the_required_methods_are_checked() {
-    let report = Report::of("minimal", async || Store(MinimalNode::default())).await;
+    let report = Report::run("minimal", async || Store(MinimalNode::default())).await;
     let held = report
-        .findings()
-        .filter(|(_, _, finding)| **finding == Finding::Holds);
+        .outcomes()
+        .filter(|(_, _, outcome)| **outcome == Outcome::Passed);
     assert_eq!(held.count(), 35, "{report}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_reports_a_feature_must_support_it() {
     for (capability, name) in [
-        (
-            Capability::MultiLock,
-            "several_resources_are_acquired_together",
-        ),
-        (Capability::Fencing, "each_new_holder_increases_the_counter"),
-        (Capability::Notifications, "a_release_notifies_subscribers"),
+        (Capability::MultiLock, "multi_lock_acquires_every_resource"),
+        (Capability::Fencing, "counter_increases_with_each_holder"),
+        (Capability::Notifications, "release_notifies_subscribers"),
         (Capability::Queue, "unsupported_requests_are_rejected"),
-        (Capability::Admin, "a_list_contains_all_locks"),
+        (Capability::Admin, "list_returns_all_locks"),
     ] {
         let subject = Store(WronglyReporting(MinimalNode::default(), capability));
-        let finding = check(Rule::named(name).unwrap(), &subject).await;
+        let outcome = check(Rule::named(name).unwrap(), &subject).await;
         assert!(
-            matches!(finding, Finding::Broken(_)),
-            "{capability:?}: {finding:?}"
+            matches!(outcome, Outcome::Failed(_)),
+            "{capability:?}: {outcome:?}"
         );
     }
 }

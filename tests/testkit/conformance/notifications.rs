@@ -139,7 +139,7 @@ struct EndsAllStreams(Arc<Store>);
 
 impl Drop for EndsAllStreams {
     fn drop(&mut self) {
-        self.0.locks.cut_subscriptions();
+        self.0.locks.close_subscriptions();
     }
 }
 

@@ -3,7 +3,7 @@
 use redlock_core::Capability;
 use redlock_testkit::{
     MemoryNode,
-    conformance::{Finding, Report, Rule, assert_conforms},
+    conformance::{Outcome, Report, Rule, assert_conforms},
 };
 
 use crate::conformance::{defect::Defect, memory::Memory, store::DefectiveStore};
@@ -14,23 +14,23 @@ use crate::conformance::{defect::Defect, memory::Memory, store::DefectiveStore};
 )]
 async fn a_broken_rule_fails_its_test() {
     let subject = DefectiveStore::new(Some(Defect::ReleaseDoesNothing));
-    assert_conforms("a_released_lock_is_free", &subject, &[]).await;
+    assert_conforms("release_frees_lock", &subject, &[]).await;
 }
 
 #[tokio::test(start_paused = true)]
 #[should_panic(expected = "is not applicable: the node caches nothing on the server")]
 async fn a_rule_that_is_not_applicable_fails_unless_it_is_listed() {
-    let rule = "lost_scripts_are_loaded_again";
+    let rule = "flushed_scripts_are_reloaded";
     assert_conforms(rule, &Memory(MemoryNode::named("a")), &[]).await;
 }
 
 #[tokio::test(start_paused = true)]
-#[should_panic(expected = "a_released_lock_is_free is listed as lacking, but holds")]
+#[should_panic(expected = "release_frees_lock is listed in `skip`, but passed")]
 async fn a_rule_that_holds_must_not_be_listed() {
     assert_conforms(
-        "a_released_lock_is_free",
+        "release_frees_lock",
         &DefectiveStore::new(None),
-        &["a_released_lock_is_free"],
+        &["release_frees_lock"],
     )
     .await;
 }
@@ -49,12 +49,12 @@ async fn rules_of_unsupported_features_are_not_applicable_and_one_word_lists_the
             node.disable(capability);
             Memory(node)
         };
-        let report = Report::of("memory", async || subject()).await;
-        assert!(report.is_sound(), "{report}");
+        let report = Report::run("memory", async || subject()).await;
+        assert!(report.passed(), "{report}");
         let reason = format!("the node does not support {capability:?}");
         let mut count = 0;
-        for (_, rule, finding) in report.findings() {
-            if *finding == Finding::NotApplicable(reason.clone()) {
+        for (_, rule, outcome) in report.outcomes() {
+            if *outcome == Outcome::Skipped(reason.clone()) {
                 assert_conforms(rule.name(), &subject(), &[word]).await;
                 count += 1;
             }
@@ -64,7 +64,7 @@ async fn rules_of_unsupported_features_are_not_applicable_and_one_word_lists_the
 }
 
 #[tokio::test(start_paused = true)]
-#[should_panic(expected = "all_subscribers_are_notified is listed as lacking, but holds")]
+#[should_panic(expected = "all_subscribers_are_notified is listed in `skip`, but passed")]
 async fn a_supported_feature_must_not_be_listed() {
     let node = Memory(MemoryNode::named("a"));
     assert_conforms("all_subscribers_are_notified", &node, &["notifications"]).await;
@@ -74,7 +74,7 @@ async fn a_supported_feature_must_not_be_listed() {
 #[should_panic(expected = "there is no rule named releasing_freezes")]
 async fn a_misspelled_rule_fails() {
     assert_conforms(
-        "a_released_lock_is_free",
+        "release_frees_lock",
         &DefectiveStore::new(None),
         &["releasing_freezes"],
     )
@@ -84,10 +84,10 @@ async fn a_misspelled_rule_fails() {
 #[tokio::test(start_paused = true)]
 async fn a_report_shows_broken_rules_and_those_that_are_not_applicable() {
     let broken = Some(Defect::ReleaseIgnoresTheToken);
-    let memory = Report::of("memory", async || Memory(MemoryNode::named("a"))).await;
-    assert!(memory.is_sound());
-    let report = memory.merge(Report::of("bad", async || DefectiveStore::new(broken)).await);
-    assert!(!report.is_sound());
+    let memory = Report::run("memory", async || Memory(MemoryNode::named("a"))).await;
+    assert!(memory.passed());
+    let report = memory.merge(Report::run("bad", async || DefectiveStore::new(broken)).await);
+    assert!(!report.passed());
     let text = report.to_string();
     let row = |rule: &str| {
         let line = text
@@ -100,16 +100,13 @@ async fn a_report_shows_broken_rules_and_those_that_are_not_applicable() {
             .map(|cell| cell.trim().to_owned())
             .collect::<Vec<_>>()
     };
-    assert_eq!(row("a_free_resource_is_granted"), ["holds", "holds"]);
-    assert_eq!(
-        row("a_release_needs_the_holders_token"),
-        ["holds", "BROKEN"]
-    );
-    assert_eq!(row("no_credentials_are_shown"), ["n/a", "holds"]);
-    let broken = "* bad: a_release_needs_the_holders_token is broken: Releasing with a different \
+    assert_eq!(row("acquire_grants_free_resource"), ["passed", "passed"]);
+    assert_eq!(row("release_requires_holder_token"), ["passed", "FAILED"]);
+    assert_eq!(row("credentials_are_redacted"), ["skipped", "passed"]);
+    let broken = "* bad: release_requires_holder_token failed: Releasing with a different \
                   token is refused, and the holder keeps the lock. Violation:";
     assert!(text.contains(broken), "{text}");
-    assert!(text.contains("* memory: no_credentials_are_shown is not applicable: the node has"));
+    assert!(text.contains("* memory: credentials_are_redacted was skipped: the node has"));
 }
 
 #[test]

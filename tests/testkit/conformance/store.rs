@@ -15,7 +15,7 @@ use redlock_core::{
 };
 use redlock_testkit::{
     MemoryNode,
-    conformance::{Lacking, Subject},
+    conformance::{Subject, Unsupported},
 };
 use tokio::time::Instant;
 
@@ -40,9 +40,9 @@ impl DefectiveStore {
         }
     }
 
-    fn end_streams(&self) {
+    fn close_subscriptions(&self) {
         if self.defect != Some(StreamsOutliveTheirConnections) {
-            self.store.locks.cut_subscriptions();
+            self.store.locks.close_subscriptions();
         }
     }
 }
@@ -119,15 +119,15 @@ impl Subject for DefectiveStore {
         Arc::new(TokioRuntime::new())
     }
 
-    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Lacking> {
+    async fn open_independent_node(&self) -> Result<Arc<dyn LockNode>, Unsupported> {
         Ok(Store::new().open(self.defect))
     }
 
-    fn secrets(&self) -> Result<Vec<String>, Lacking> {
+    fn secrets(&self) -> Result<Vec<String>, Unsupported> {
         Ok(vec![PASSWORD.into()])
     }
 
-    async fn put_foreign(&self, resource: &Resource) -> Result<(), Lacking> {
+    async fn put_unrelated_data(&self, resource: &Resource) -> Result<(), Unsupported> {
         self.store
             .extras()
             .foreign
@@ -135,7 +135,7 @@ impl Subject for DefectiveStore {
         Ok(())
     }
 
-    async fn read_foreign(&self, resource: &Resource) -> Result<Vec<u8>, Lacking> {
+    async fn read_unrelated_data(&self, resource: &Resource) -> Result<Vec<u8>, Unsupported> {
         Ok(self
             .store
             .extras()
@@ -145,7 +145,11 @@ impl Subject for DefectiveStore {
             .unwrap_or_default())
     }
 
-    async fn put_without_expiry(&self, resource: &Resource, token: &Token) -> Result<(), Lacking> {
+    async fn put_without_expiry(
+        &self,
+        resource: &Resource,
+        token: &Token,
+    ) -> Result<(), Unsupported> {
         self.store
             .extras()
             .endless
@@ -153,18 +157,18 @@ impl Subject for DefectiveStore {
         Ok(())
     }
 
-    async fn flush_script_cache(&self) -> Result<(), Lacking> {
+    async fn flush_script_cache(&self) -> Result<(), Unsupported> {
         self.store.prepared.store(false, SeqCst);
         Ok(())
     }
 
-    async fn cut_connections(&self) -> Result<(), Lacking> {
+    async fn close_connections(&self) -> Result<(), Unsupported> {
         self.store.connection.fetch_add(1, SeqCst);
-        self.end_streams();
+        self.close_subscriptions();
         Ok(())
     }
 
-    async fn open_in_quarantine(&self, max_ttl: Ttl) -> Result<Arc<dyn LockNode>, Lacking> {
+    async fn open_in_quarantine(&self, max_ttl: Ttl) -> Result<Arc<dyn LockNode>, Unsupported> {
         if self.defect != Some(HasNoQuarantine) {
             self.store
                 .locks
@@ -176,13 +180,13 @@ impl Subject for DefectiveStore {
         Ok(self.open().await)
     }
 
-    async fn count_subscribers(&self, resource: &Resource) -> Result<usize, Lacking> {
+    async fn count_subscribers(&self, resource: &Resource) -> Result<usize, Unsupported> {
         Ok(self.store.locks.subscriptions(resource))
     }
 
-    async fn make_unreachable(&self) -> Result<(), Lacking> {
+    async fn make_unreachable(&self) -> Result<(), Unsupported> {
         self.store.away.store(true, SeqCst);
-        self.end_streams();
+        self.close_subscriptions();
         Ok(())
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redlock_testkit::{
     MemoryNode,
-    conformance::{Finding, Report},
+    conformance::{Outcome, Report},
 };
 use redlocks::node::{
     Capability, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Operation, Refusal,
@@ -122,10 +122,10 @@ async fn broken_rules(roundings: Roundings) -> Vec<&'static str> {
             roundings,
         })
     };
-    let report = Report::of("seconds", subject).await;
+    let report = Report::run("seconds", subject).await;
     let broken = report
-        .findings()
-        .filter(|(.., finding)| matches!(finding, Finding::Broken(_)));
+        .outcomes()
+        .filter(|(.., outcome)| matches!(outcome, Outcome::Failed(_)));
     broken.map(|(_, rule, _)| rule.name()).collect()
 }
 
@@ -147,10 +147,7 @@ async fn a_node_that_rounds_down_is_unsound() {
                 ..SOUND
             },
         ] {
-            assert_eq!(
-                broken_rules(roundings).await,
-                ["a_ttl_is_never_rounded_down"]
-            );
+            assert_eq!(broken_rules(roundings).await, ["ttl_is_never_rounded_down"]);
         }
     }
 }
@@ -161,7 +158,7 @@ async fn a_node_that_overestimates_the_remaining_time_is_unsound() {
         let roundings = Roundings { remaining, ..SOUND };
         assert_eq!(
             broken_rules(roundings).await,
-            ["a_small_extension_is_not_skipped"]
+            ["subsecond_extension_takes_effect"]
         );
     }
 }
@@ -172,8 +169,5 @@ async fn a_node_that_is_20_ms_short_is_unsound() {
         acquire: |seconds| seconds - 0.02,
         ..SOUND
     };
-    assert_eq!(
-        broken_rules(roundings).await,
-        ["a_ttl_is_never_rounded_down"]
-    );
+    assert_eq!(broken_rules(roundings).await, ["ttl_is_never_rounded_down"]);
 }

@@ -21,15 +21,15 @@ impl BackgroundJobs {
     /// thread for at most [`MAX_EXIT_DELAY`] in total.
     pub(super) fn release_abandoned(self: &Arc<Self>) {
         let now = self.runtime.now();
-        let (locks, time_left) = {
+        let (locks, remaining) = {
             let mut state = locked(&self.state);
             let locks = mem::take(&mut state.abandoned);
             if locks.is_empty() {
                 return;
             }
             // All guards dropped during shutdown share a single time limit.
-            let ended_at = *state.runtime_ended_at.get_or_insert(now);
-            (locks, MAX_EXIT_DELAY.saturating_sub(now.since(ended_at)))
+            let shutdown_at = *state.runtime_shutdown_at.get_or_insert(now);
+            (locks, MAX_EXIT_DELAY.saturating_sub(now.since(shutdown_at)))
         };
         let (unreleased, released) = mpsc::channel::<()>();
         for lock in locks {
@@ -43,7 +43,7 @@ impl BackgroundJobs {
         drop(unreleased);
         // Nothing is ever sent. This returns on timeout, or once every release has dropped its
         // sender.
-        let _ = released.recv_timeout(time_left);
+        let _ = released.recv_timeout(remaining);
     }
 
     /// Releases a lock on all nodes. Once a quorum has responded, waits only briefly for the rest.
@@ -60,17 +60,13 @@ impl BackgroundJobs {
             .filter(|index| !self.nodes[*index].info().borrows_connection())
             .map(release)
             .collect();
-        let time_limit = |time| self.runtime.sleep_until(self.runtime.now().after(time));
+        let timer = |timeout| self.runtime.sleep_until(self.runtime.now().after(timeout));
         let majority = releases
             .by_ref()
             .take(self.nodes.len() / 2 + 1)
             .for_each(|_| ready(()));
-        select(majority, time_limit(MAX_EXIT_DELAY)).await;
-        select(
-            releases.for_each(|_| ready(())),
-            time_limit(EXIT_DELAY_FOR_MINORITY),
-        )
-        .await;
+        select(majority, timer(MAX_EXIT_DELAY)).await;
+        select(releases.for_each(|_| ready(())), timer(MINORITY_EXIT_DELAY)).await;
     }
 }
 
@@ -78,4 +74,4 @@ impl BackgroundJobs {
 const MAX_EXIT_DELAY: Duration = Duration::from_secs(1);
 
 /// How long an exiting process waits for the remaining nodes after a quorum has responded.
-const EXIT_DELAY_FOR_MINORITY: Duration = Duration::from_millis(100);
+const MINORITY_EXIT_DELAY: Duration = Duration::from_millis(100);

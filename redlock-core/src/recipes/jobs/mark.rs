@@ -38,7 +38,7 @@ pub struct Mark {
     /// The job's retry policy, which tolerates outages as long as the window.
     pub(super) retry: Retry,
     /// `None` until this host runs the job.
-    pub(super) start: Option<Arc<JobStart>>,
+    pub(super) invocation: Option<Arc<Invocation>>,
 }
 
 /// How hosts determine that their invocations belong to the same run.
@@ -85,26 +85,26 @@ impl Mark {
             resources: spec.resources,
         };
         let ttl = spec.settings.timing.key_ttl(spec.settings.ttl);
-        let earliest_end = nodes.now().after(TIME_TO_MARK);
+        let min_deadline = nodes.now().after(MIN_RETRY_DURATION);
         let mut schedule = AttemptSchedule::new(self.retry);
         while let Err(error) = store_mark(nodes, &id, ttl).await {
             // Cap the policy's backoff, because the mark should be stored before the next host
             // acquires the lock.
-            let soon = nodes.now().after(LONGEST_PAUSE);
-            let again_at = match nodes.again_at(&mut schedule, error.class()) {
-                Some(again_at) => again_at.min(soon),
-                None if error.is_transient() && nodes.now() < earliest_end => soon,
+            let latest_retry = nodes.now().after(MAX_BACKOFF);
+            let retry_at = match nodes.retry_at(&mut schedule, error.class()) {
+                Some(retry_at) => retry_at.min(latest_retry),
+                None if error.is_transient() && nodes.now() < min_deadline => latest_retry,
                 None => return Err(error),
             };
-            nodes.timer(again_at).await;
+            nodes.timer(retry_at).await;
         }
         self.report(JobOutcome::Ran);
         Ok(())
     }
 
     pub(super) fn report(&self, outcome: JobOutcome) {
-        if let Some(start) = &self.start {
-            start.report(outcome);
+        if let Some(invocation) = &self.invocation {
+            invocation.report(outcome);
         }
     }
 
@@ -121,7 +121,7 @@ impl Mark {
         let stem = spec.resources.first().with_suffix(Part::MARK_SEPARATOR);
         let (candidates, started, lifetime) = match schedule {
             Schedule::Tick { tick, .. } => {
-                let run = Resource::try_new(format!("tick:{tick}"))?.unless_reserved()?;
+                let run = Resource::try_new(format!("tick:{tick}"))?.reject_reserved()?;
                 let name = stem.with_suffix(run.as_str());
                 (vec![name], None, window.saturating_mul(2))
             }
@@ -159,14 +159,14 @@ impl Mark {
                 "the nodes cannot keep the job's mark for twice the window or period: {error}"
             ))
         })?;
-        let retry = job.retry.tolerating(window);
+        let retry = job.retry.with_outage_tolerance(window);
         Ok(Self {
             key,
             candidates,
             started,
             window,
             retry,
-            start: None,
+            invocation: None,
         })
     }
 
@@ -176,7 +176,7 @@ impl Mark {
         let keys = acquisition.run_step(reads).await?;
         // A single node is enough, because the key is never set before the job finishes.
         for node in keys.iter().flat_map(Status::nodes) {
-            if matches!(node.response(), Ok(KeyState::Held { token, .. }) if self.is_of_this_run(token))
+            if matches!(node.response(), Ok(KeyState::Held { token, .. }) if self.matches_run(token))
             {
                 return Ok(true);
             }
@@ -187,7 +187,7 @@ impl Mark {
         }
     }
 
-    fn is_of_this_run(&self, token: &Token) -> bool {
+    fn matches_run(&self, token: &Token) -> bool {
         let Some(started) = self.started else {
             return true;
         };
@@ -201,14 +201,14 @@ impl Mark {
 /// One invocation of a job. Reports its first outcome to observers, or a failure if it is dropped
 /// without one.
 #[derive(derive_more::Debug)]
-pub(super) struct JobStart {
+pub(super) struct Invocation {
     #[debug(skip)]
     nodes: Arc<Nodes>,
     resources: ResourceSet,
     is_reported: AtomicBool,
 }
 
-impl JobStart {
+impl Invocation {
     pub(super) fn new(nodes: &Arc<Nodes>, resources: &ResourceSet) -> Self {
         Self {
             nodes: Arc::clone(nodes),
@@ -225,7 +225,7 @@ impl JobStart {
     }
 }
 
-impl Drop for JobStart {
+impl Drop for Invocation {
     fn drop(&mut self) {
         self.report(JobOutcome::Failed);
     }
@@ -241,18 +241,18 @@ pub(super) struct MarkWatch<'a> {
 }
 
 impl<'a> MarkWatch<'a> {
-    pub(super) fn new(mark: &'a Mark, called: Moment) -> Self {
+    pub(super) fn new(mark: &'a Mark, invoked_at: Moment) -> Self {
         Self {
             mark,
-            lifetime: Drift::default().within(mark.key.settings.ttl()),
-            unmarked_at: called.before(mark.window),
+            lifetime: Drift::default().lower_bound(mark.key.settings.ttl()),
+            unmarked_at: invoked_at.before(mark.window),
         }
     }
 
     /// Returns `true` if the job is done.
     pub(super) async fn read(&mut self, acquisition: &Acquisition) -> Result<bool, Error> {
         let runtime = self.mark.key.runtime();
-        let sent = runtime.now();
+        let sent_at = runtime.now();
         if self.mark.read(acquisition).await? {
             return Ok(true);
         }
@@ -261,7 +261,7 @@ impl<'a> MarkWatch<'a> {
                 mark: self.mark.candidates[0].clone(),
             });
         }
-        self.unmarked_at = sent;
+        self.unmarked_at = sent_at;
         Ok(false)
     }
 
@@ -301,10 +301,10 @@ async fn store_mark(nodes: &Arc<Nodes>, mark: &LockId, ttl: Ttl) -> Result<(), E
     let mut calls = nodes.send(nodes.quorum.all(), mark, operation, deadline);
     let mut responses = Responses::new(nodes.quorum);
     let mut errors = Vec::new();
-    while let Some(answer) = calls.next().await {
-        responses.record(answer.node, answer.response());
-        if let Err(error) = answer.result {
-            errors.push((answer.node, error));
+    while let Some(call) = calls.next().await {
+        responses.record(call.node, call.response());
+        if let Err(error) = call.result {
+            errors.push((call.node, error));
         }
         if responses.granted().union(responses.refused()).len() >= nodes.quorum.majority() {
             // Let the requests to slower nodes finish in the background.
@@ -328,6 +328,6 @@ fn is_undecided(status: &Status) -> bool {
 
 /// The minimum time to keep retrying, regardless of the retry policy, because failing to set the
 /// mark causes a duplicate run.
-const TIME_TO_MARK: Duration = Duration::from_secs(10);
+const MIN_RETRY_DURATION: Duration = Duration::from_secs(10);
 
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);

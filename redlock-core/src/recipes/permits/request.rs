@@ -25,13 +25,13 @@ impl Request {
 
     /// Returns `true` if guards acquired for the two requests are interchangeable. A guard keeps
     /// the settings it was acquired with, so those must match too.
-    pub(super) fn can_use_guards_of(&self, other: &Self) -> bool {
+    pub(super) fn is_interchangeable_with(&self, other: &Self) -> bool {
         self.demand == other.demand
-            && self.agrees_on_permit_count(other)
+            && self.has_same_permit_count(other)
             && self
                 .acquisition
                 .spec
-                .has_settings_of(&other.acquisition.spec)
+                .has_same_settings(&other.acquisition.spec)
     }
 
     /// Returns `true` if other callers must be kept from taking permits while this one waits.
@@ -42,22 +42,22 @@ impl Request {
 
     /// Returns `true` if this request can join the batch started by `first`. Whether the gate is
     /// closed is decided when it is acquired for `first`, so a later request can't close it.
-    pub(super) fn fits_batch_of(&self, first: &Self) -> bool {
-        (first.closes_gate() || !self.closes_gate()) && self.agrees_on_permit_count(first)
+    pub(super) fn can_join_batch(&self, first: &Self) -> bool {
+        (first.closes_gate() || !self.closes_gate()) && self.has_same_permit_count(first)
     }
 
     /// Returns `true` if both callers created the semaphore with the same number of permits. A
     /// caller with a lower limit must not be given one of the other's extra permits.
-    pub(super) fn agrees_on_permit_count(&self, other: &Self) -> bool {
+    pub(super) fn has_same_permit_count(&self, other: &Self) -> bool {
         self.names.permits.len() == other.names.permits.len()
     }
 
     /// Returns `true` if there is time for two round trips before the caller's deadline.
-    pub(super) fn has_time_for_an_attempt(&self) -> bool {
+    pub(super) fn has_time_for_attempt(&self) -> bool {
         let nodes = self.acquisition.nodes();
-        let answered_by = || nodes.now().after(nodes.rtt.round_trip() * 2);
+        let response_at = || nodes.now().after(nodes.rtt.round_trip() * 2);
         self.acquisition
             .deadline()
-            .is_none_or(|deadline| answered_by() < deadline)
+            .is_none_or(|deadline| response_at() < deadline)
     }
 }

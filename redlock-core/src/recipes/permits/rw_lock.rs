@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use super::{Demand, Permits, only, unless_contended};
+use super::{Demand, Permits, single_guard, unless_contended};
 use crate::{
     acquire::Acquisition,
     client::{Lock, Redlock},
@@ -75,8 +75,8 @@ impl RwLock {
 
     /// Configures the underlying locks, for example their [`ttl`](Lock::ttl) or
     /// [`owner`](Lock::owner).
-    pub fn configure_lock(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
-        self.permits.lock = settings(self.permits.lock);
+    pub fn configure_lock(mut self, configure: impl FnOnce(Lock) -> Lock) -> Self {
+        self.permits.lock = configure(self.permits.lock);
         self
     }
 
@@ -101,7 +101,7 @@ impl RwLock {
             {
                 report.action = Action::Read;
             }
-            acquisition.hand_out(result)
+            acquisition.complete(result)
         }
     }
 
@@ -120,7 +120,7 @@ impl RwLock {
         async move {
             let acquisition = this.permits.begin(Demand::Any(1))?;
             unless_contended(
-                acquisition.hand_out(this.permits.try_unless_closed(&acquisition).await),
+                acquisition.complete(this.permits.try_acquire_unless_closed(&acquisition).await),
             )
         }
     }
@@ -139,7 +139,7 @@ impl RwLock {
         let this = self.clone();
         async move {
             let acquisition = this.permits.begin(Demand::All)?;
-            acquisition.hand_out(this.wait_to_write(&acquisition).await)
+            acquisition.complete(this.wait_to_write(&acquisition).await)
         }
     }
 
@@ -156,30 +156,30 @@ impl RwLock {
     /// If the future is dropped, anything it acquired is released in the background.
     pub fn try_write(&self) -> impl Future<Output = Result<Option<Guard>, Error>> + use<> {
         let this = self.clone();
-        async move { this.permits.lock_on(Demand::All)?.try_acquire().await }
+        async move { this.permits.lock_for(Demand::All)?.try_acquire().await }
     }
 
     async fn wait_to_read(&self, acquisition: &Acquisition) -> Result<Guard, Error> {
-        if acquisition.has_no_time() {
+        if acquisition.has_zero_timeout() {
             return self
                 .permits
-                .try_unless_closed(acquisition)
+                .try_acquire_unless_closed(acquisition)
                 .await
                 .map_err(|error| acquisition.timed_out(error));
         }
         self.permits
             .acquire(acquisition, Demand::Any(1))
             .await
-            .map(only)
+            .map(single_guard)
     }
 
     async fn wait_to_write(&self, acquisition: &Acquisition) -> Result<Guard, Error> {
-        if acquisition.has_no_time() {
+        if acquisition.has_zero_timeout() {
             return acquisition.acquire().await;
         }
         self.permits
             .acquire(acquisition, Demand::All)
             .await
-            .map(only)
+            .map(single_guard)
     }
 }

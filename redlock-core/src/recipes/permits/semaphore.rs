@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use super::{Demand, Permits, only, unless_contended};
+use super::{Demand, Permits, single_guard, unless_contended};
 use crate::{
     acquire::Acquisition,
     client::{Lock, Redlock},
@@ -73,8 +73,8 @@ impl Semaphore {
 
     /// Configures the permits' underlying locks, for example their [`ttl`](Lock::ttl) or
     /// [`owner`](Lock::owner).
-    pub fn configure_lock(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
-        self.permits.lock = settings(self.permits.lock);
+    pub fn configure_lock(mut self, configure: impl FnOnce(Lock) -> Lock) -> Self {
+        self.permits.lock = configure(self.permits.lock);
         self
     }
 
@@ -96,7 +96,7 @@ impl Semaphore {
         async move {
             let acquisition = this.begin()?;
             let guards = this.acquire_permits(&acquisition, 1).await;
-            acquisition.hand_out(guards.map(only))
+            acquisition.complete(guards.map(single_guard))
         }
     }
 
@@ -116,7 +116,7 @@ impl Semaphore {
         let this = self.clone();
         async move {
             let acquisition = this.begin()?;
-            unless_contended(acquisition.hand_out(this.permits.try_acquire(&acquisition).await))
+            unless_contended(acquisition.complete(this.permits.try_acquire(&acquisition).await))
         }
     }
 
@@ -140,12 +140,12 @@ impl Semaphore {
     ) -> impl Future<Output = Result<Vec<Guard>, Error>> + use<> {
         let this = self.clone();
         async move {
-            check(this.count, Part::MAX_PERMITS)?;
-            check(permits, this.count)?;
+            check_permit_count(this.count, Part::MAX_PERMITS)?;
+            check_permit_count(permits, this.count)?;
             let acquisition = this.begin()?;
             let guards = match this.acquire_permits(&acquisition, permits).await {
                 Ok(guards) => guards,
-                Err(error) => return acquisition.hand_out(Err(error)).map(|guard| vec![guard]),
+                Err(error) => return acquisition.complete(Err(error)).map(|guard| vec![guard]),
             };
             // Observers see one call for each permit.
             let mut first = Some(acquisition);
@@ -154,14 +154,14 @@ impl Semaphore {
                     Some(acquisition) => acquisition,
                     None => this.begin()?,
                 };
-                acquisition.hand_out(Ok(guard))
+                acquisition.complete(Ok(guard))
             };
             guards.into_iter().map(report).collect()
         }
     }
 
     fn begin(&self) -> Result<Acquisition, Error> {
-        check(self.count, Part::MAX_PERMITS)?;
+        check_permit_count(self.count, Part::MAX_PERMITS)?;
         Ok(self.permits.begin(Demand::Any(1))?)
     }
 
@@ -170,7 +170,7 @@ impl Semaphore {
         acquisition: &Acquisition,
         wanted: usize,
     ) -> Result<Vec<Guard>, Error> {
-        if acquisition.has_no_time() {
+        if acquisition.has_zero_timeout() {
             let mut guards = Vec::new();
             while guards.len() < wanted {
                 let guard = self.permits.try_acquire(acquisition).await;
@@ -182,11 +182,11 @@ impl Semaphore {
     }
 }
 
-fn check(given: usize, most: usize) -> Result<(), ConfigError> {
-    if (1..=most).contains(&given) {
+fn check_permit_count(count: usize, max: usize) -> Result<(), ConfigError> {
+    if (1..=max).contains(&count) {
         return Ok(());
     }
     Err(ConfigError::new(format!(
-        "the number of permits must be between 1 and {most}, got {given}"
+        "the number of permits must be between 1 and {max}, got {count}"
     )))
 }

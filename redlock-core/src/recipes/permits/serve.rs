@@ -16,9 +16,9 @@ use crate::held::Guard;
 /// Serves callers until the future is dropped.
 pub(super) async fn serve_callers(callers: Arc<Callers>) -> Infallible {
     loop {
-        let first = callers.until_any().await;
+        let first = callers.wait_for_request().await;
         if let Err(FailedRequest(request, error)) = serve_next(&callers, &first).await {
-            callers.failed(&error, |other| other.can_use_guards_of(&request));
+            callers.record_failure(&error, |other| other.is_interchangeable_with(&request));
             first.acquisition.nodes().timer(callers.retry_at()).await;
         }
     }
@@ -38,10 +38,10 @@ async fn serve_next(callers: &Arc<Callers>, first: &Arc<Request>) -> Result<(), 
         }
     }
     let gate = Gate::acquire(callers).await.map_err(failure)?;
-    callers.blocked();
+    callers.record_blocked();
     let result = select_biased! {
         result = serve_batch(callers, &gate.first).fuse() => result,
-        () = gate.keep(callers).fuse() => Ok(()),
+        () = gate.hold(callers).fuse() => Ok(()),
     };
     gate.release().await;
     result
@@ -58,28 +58,30 @@ async fn take_free_permits(
     let acquisition = first.acquisition.next_step();
     let unused = || {
         let permits = first.names.shuffled(&acquisition);
-        permits.filter_map(|permit| permit.try_first_in_process())
+        permits.filter_map(|permit| permit.try_acquire_local())
     };
     let grant = |request: &Request, guard| callers.grant(request, vec![guard]);
     if gate == GateState::Free {
         // Guessing saves a read when most permits are free, but only preserves ordering among
         // callers whose guards are interchangeable.
-        let alike = next_while(callers, count, |next| next.can_use_guards_of(first));
-        let mut guesses = Watch::assuming_free(callers, unused().take(alike.len()));
-        guesses.acquire(alike, grant).await?;
+        let compatible = next_while(callers, count, |next| next.is_interchangeable_with(first));
+        let mut guesses = Watch::assuming_free(callers, unused().take(compatible.len()));
+        guesses.acquire(compatible, grant).await?;
     }
     if gate == GateState::Unknown || !callers.next_is_before(cutoff) {
         return Ok(());
     }
-    callers.blocked();
-    let left_to_others = match gate {
+    callers.record_blocked();
+    let reserved = match gate {
         GateState::Free => 0,
         GateState::Busy if count > 1 => 1,
         _ => return Ok(()),
     };
     let mut watch = Watch::read_once(callers, unused()).await;
-    let most = watch.free_count().saturating_sub(left_to_others);
-    watch.acquire(singles(callers, first, most), grant).await
+    let limit = watch.free_count().saturating_sub(reserved);
+    watch
+        .acquire(single_permit_requests(callers, first, limit), grant)
+        .await
 }
 
 /// Serves one batch while this process holds the gate. The batch size is the number of permits
@@ -87,50 +89,50 @@ async fn take_free_permits(
 async fn serve_batch(callers: &Arc<Callers>, first: &Request) -> Result<(), FailedRequest> {
     let count = first.names.permits.len();
     let wanted: usize = callers.next(count).iter().map(|next| next.size()).sum();
-    let mut left = wanted.min(count);
+    let mut remaining = wanted.min(count);
     let mut watch = Watch::all(callers, first);
     while let Some(next) = callers.next(1).pop()
-        && next.fits_batch_of(first)
-        && next.size() <= left
+        && next.can_join_batch(first)
+        && next.size() <= remaining
     {
         if next.demand == Demand::Any(1) {
             select_biased! {
-                () = watch.any_free().fuse() => {}
-                () = callers.until_next_differs(&next).fuse() => continue,
+                () = watch.wait_for_free().fuse() => {}
+                () = callers.wait_until_next_differs(&next).fuse() => continue,
             }
-            let requests = singles(callers, first, left);
+            let requests = single_permit_requests(callers, first, remaining);
             let grant = |request: &Request, guard| {
-                left -= 1;
+                remaining -= 1;
                 callers.grant(request, vec![guard]);
             };
             watch.acquire(requests, grant).await?;
         } else {
             select_biased! {
-                guards = acquire_several(callers, &next, &mut watch).fuse() => {
-                    left -= next.size();
+                guards = acquire_multiple(callers, &next, &mut watch).fuse() => {
+                    remaining -= next.size();
                     callers.grant(&next, guards?);
                 }
                 // Cancelling an attempt drops its permit from the watch, so rebuild it.
-                () = callers.until_next_differs(&next).fuse() => watch = Watch::all(callers, first),
+                () = callers.wait_until_next_differs(&next).fuse() => watch = Watch::all(callers, first),
             }
         }
     }
     Ok(())
 }
 
-async fn acquire_several(
+async fn acquire_multiple(
     callers: &Callers,
     request: &Arc<Request>,
     watch: &mut Watch,
 ) -> Result<Vec<Guard>, FailedRequest> {
     match request.demand {
-        Demand::Any(wanted) => collect(request, wanted, watch).await,
-        Demand::All => Ok(vec![acquire_as_one(callers, request).await?]),
+        Demand::Any(wanted) => collect_permits(request, wanted, watch).await,
+        Demand::All => Ok(vec![acquire_all(callers, request).await?]),
     }
 }
 
 /// Acquires permits as they become free, extending them until there are enough.
-async fn collect(
+async fn collect_permits(
     request: &Arc<Request>,
     wanted: usize,
     watch: &mut Watch,
@@ -138,7 +140,7 @@ async fn collect(
     let mut guards = Vec::new();
     while guards.len() < wanted {
         select_biased! {
-            () = watch.any_free().fuse() => {}
+            () = watch.wait_for_free().fuse() => {}
             () = extend_until_lost(&request.acquisition, &guards).fuse() => {}
         }
         let requests = vec![Arc::clone(request); wanted - guards.len()];
@@ -155,16 +157,16 @@ async fn collect(
 }
 
 /// Waits until all permits are free, and acquires them as one lock.
-async fn acquire_as_one(callers: &Callers, request: &Arc<Request>) -> Result<Guard, FailedRequest> {
+async fn acquire_all(callers: &Callers, request: &Arc<Request>) -> Result<Guard, FailedRequest> {
     let failure = |error| FailedRequest(Arc::clone(request), error);
     let acquisition = request.acquisition.next_step();
-    let mut waiter = acquisition.first_in_process().await.map_err(failure)?;
+    let mut waiter = acquisition.acquire_local().await.map_err(failure)?;
     loop {
         match waiter.attempt().await {
             Ok(guard) => return Ok(guard),
             Err(refusal) if refusal.is_contended() => {
-                callers.failed(&refusal, |_| true);
-                waiter.pause(&refusal).await;
+                callers.record_failure(&refusal, |_| true);
+                waiter.wait_after_refusal(&refusal).await;
             }
             Err(error) => return Err(failure(error)),
         }
@@ -172,9 +174,9 @@ async fn acquire_as_one(callers: &Callers, request: &Arc<Request>) -> Result<Gua
 }
 
 /// Returns the leading run of single-permit requests that agree with `first` on the permit count.
-fn singles(callers: &Callers, first: &Request, limit: usize) -> Vec<Arc<Request>> {
+fn single_permit_requests(callers: &Callers, first: &Request, limit: usize) -> Vec<Arc<Request>> {
     next_while(callers, limit, |next| {
-        next.demand == Demand::Any(1) && next.agrees_on_permit_count(first)
+        next.demand == Demand::Any(1) && next.has_same_permit_count(first)
     })
 }
 

@@ -48,7 +48,7 @@ impl TakenPermits {
             first_to_expire: None,
         };
         let polls = stream::unfold(poller, |mut poller| async move {
-            poller.until_due().await;
+            poller.wait_until_due().await;
             let free = poller.read().await;
             Some((stream::iter(free), poller))
         });
@@ -61,7 +61,11 @@ impl TakenPermits {
         match self {
             Self::Notified { callers, waits } => {
                 let callers = Arc::clone(callers);
-                waits.push(permit.then(|permit| until_free(callers, permit)).boxed());
+                waits.push(
+                    permit
+                        .then(|permit| wait_until_free(callers, permit))
+                        .boxed(),
+                );
             }
             // This cannot fail, because `free` owns the receiver.
             Self::Polled { arrivals, .. } => drop(arrivals.unbounded_send(permit.boxed())),
@@ -86,13 +90,13 @@ impl TakenPermits {
     }
 }
 
-async fn until_free(callers: Arc<Callers>, mut permit: ProcessWaiter) -> FreePermit {
+async fn wait_until_free(callers: Arc<Callers>, mut permit: ProcessWaiter) -> FreePermit {
     loop {
         match permit.probe().await {
             Ok(nodes) => return (nodes, permit),
             Err(refusal) => {
-                callers.refused(&refusal);
-                permit.pause(&refusal).await;
+                callers.record_refusal(&refusal);
+                permit.wait_after_refusal(&refusal).await;
             }
         }
     }
@@ -111,16 +115,16 @@ struct Poller {
 
 impl Poller {
     /// Waits until the next poll is due or more permits are added.
-    async fn until_due(&mut self) {
-        let pause = async {
+    async fn wait_until_due(&mut self) {
+        let delay = async {
             match (self.permits.last_mut(), &self.first_to_expire) {
-                (Some(permit), Some(refusal)) => permit.pause(refusal).await,
+                (Some(permit), Some(refusal)) => permit.wait_after_refusal(refusal).await,
                 _ => pending().await,
             }
         };
         let arrived = select_biased! {
             arrived = self.arrivals.next().fuse() => arrived,
-            () = pause.fuse() => None,
+            () = delay.fuse() => None,
         };
         self.permits.extend(arrived.unwrap_or_default());
     }
@@ -146,7 +150,7 @@ impl Poller {
         }
         self.first_to_expire = refusals.into_iter().min_by_key(time_until_expiry);
         if let Some(refusal) = &self.first_to_expire {
-            self.callers.refused(refusal);
+            self.callers.record_refusal(refusal);
         }
         free
     }
@@ -154,6 +158,6 @@ impl Poller {
 
 fn time_until_expiry(refusal: &Error) -> Duration {
     let report = refusal.report();
-    let time = report.and_then(|report| report.responses().majority_free_in());
-    time.unwrap_or(Duration::MAX)
+    let remaining = report.and_then(|report| report.responses().majority_free_in());
+    remaining.unwrap_or(Duration::MAX)
 }

@@ -8,7 +8,7 @@ use crate::rules::{
 };
 
 /// Reports these responses, and returns the last result.
-fn answer(
+fn respond(
     lock: &mut HeldLock,
     extension: &mut Extension,
     responses: &[(usize, NodeResponse)],
@@ -16,18 +16,18 @@ fn answer(
 ) -> ExtensionStep {
     let mut step = ExtensionStep::Undecided;
     for &(node, response) in responses {
-        step = lock.extension_answered(extension, node, response, now);
+        step = lock.on_extension_response(extension, node, response, now);
     }
     step
 }
 
 /// Extends a lock with the responses of nodes 0 and 1.
-fn extend(lock: &mut HeldLock, started: Moment, answers: [NodeResponse; 2]) -> ExtensionStep {
+fn extend(lock: &mut HeldLock, started: Moment, responses: [NodeResponse; 2]) -> ExtensionStep {
     let mut extension = lock.extend(ttl(1000), started).unwrap();
-    answer(
+    respond(
         lock,
         &mut extension,
-        &[(0, answers[0]), (1, answers[1])],
+        &[(0, responses[0]), (1, responses[1])],
         started.after(MS),
     )
 }
@@ -35,12 +35,12 @@ fn extend(lock: &mut HeldLock, started: Moment, answers: [NodeResponse; 2]) -> E
 #[test]
 fn the_new_validity_is_counted_from_the_start_of_the_extension() {
     let mut lock = held_lock();
-    lock.late_response(2, GRANTED);
+    lock.on_late_response(2, GRANTED);
     let mut extension = lock.extend(ttl(1000), at(300)).unwrap();
     assert_eq!(extension.asked(), nodes([0, 1, 2]));
-    let step = answer(&mut lock, &mut extension, &[(0, GRANTED)], at(400));
+    let step = respond(&mut lock, &mut extension, &[(0, GRANTED)], at(400));
     assert_eq!(step, ExtensionStep::Undecided);
-    let step = answer(&mut lock, &mut extension, &[(2, GRANTED)], at(500));
+    let step = respond(&mut lock, &mut extension, &[(2, GRANTED)], at(500));
     assert_eq!(step, ExtensionStep::Extended(at(300 + VALIDITY)));
     assert!(lock.is_valid(at(300 + VALIDITY - 1)));
 }
@@ -49,7 +49,7 @@ fn the_new_validity_is_counted_from_the_start_of_the_extension() {
 fn an_extension_with_a_short_ttl_does_not_shorten_the_lock() {
     let mut lock = held_lock();
     let mut extension = lock.extend(ttl(100), at(0)).unwrap();
-    let step = answer(
+    let step = respond(
         &mut lock,
         &mut extension,
         &[(0, GRANTED), (1, GRANTED)],
@@ -59,7 +59,7 @@ fn an_extension_with_a_short_ttl_does_not_shorten_the_lock() {
 }
 
 #[test]
-fn a_node_that_has_not_answered_the_acquire_request_is_not_asked_to_extend() {
+fn extension_skips_node_with_pending_acquire() {
     assert_eq!(
         held_lock().extend(ttl(1000), at(0)).unwrap().asked(),
         nodes([0, 1])
@@ -67,15 +67,15 @@ fn a_node_that_has_not_answered_the_acquire_request_is_not_asked_to_extend() {
 }
 
 #[test]
-fn an_extension_is_decided_when_all_nodes_that_were_asked_have_answered() {
-    for (answers, outcome) in [
+fn extension_is_decided_once_all_asked_nodes_respond() {
+    for (responses, outcome) in [
         ([FAILED, GRANTED], RoundOutcome::Unavailable),
         ([FAILED, FAILED], RoundOutcome::Unavailable),
         ([FAILED, NOT_HELD], RoundOutcome::Refused),
     ] {
         let mut lock = held_lock();
         assert_eq!(
-            extend(&mut lock, at(100), answers),
+            extend(&mut lock, at(100), responses),
             ExtensionStep::Unchanged(outcome)
         );
         assert_eq!(lock.valid_until(), at(VALIDITY));
@@ -100,11 +100,11 @@ fn an_expired_lock_is_lost_instead_of_extended() {
 }
 
 #[test]
-fn a_majority_that_answers_after_the_lock_expired_is_too_late() {
+fn quorum_reached_after_expiry_is_rejected() {
     let mut lock = held_lock();
     let mut extension = lock.extend(ttl(1000), at(900)).unwrap();
-    let answers = [(0, GRANTED), (1, GRANTED)];
-    let step = answer(&mut lock, &mut extension, &answers, at(VALIDITY));
+    let responses = [(0, GRANTED), (1, GRANTED)];
+    let step = respond(&mut lock, &mut extension, &responses, at(VALIDITY));
     let loss = Loss {
         reason: LossReason::Expired,
         release: nodes([0, 1]),
@@ -124,12 +124,12 @@ fn a_failed_extension_does_not_change_the_lock() {
     assert_eq!(step, ExtensionStep::Unchanged(RoundOutcome::Refused));
 
     let mut extension = lock.extend(ttl(1000), at(500)).unwrap();
-    let step = lock.extension_timed_out(&mut extension, at(600));
+    let step = lock.on_extension_timeout(&mut extension, at(600));
     assert_eq!(step, ExtensionStep::Unchanged(RoundOutcome::Unavailable));
     assert!(lock.is_valid(at(VALIDITY - 1)));
 
     let mut extension = lock.extend(ttl(1000), at(900)).unwrap();
-    let step = lock.extension_timed_out(&mut extension, at(VALIDITY));
+    let step = lock.on_extension_timeout(&mut extension, at(VALIDITY));
     assert!(matches!(
         step,
         ExtensionStep::Lost(Loss {
@@ -140,20 +140,20 @@ fn a_failed_extension_does_not_change_the_lock() {
 }
 
 #[test]
-fn a_lock_is_lost_at_once_when_a_majority_has_lost_its_key() {
-    for answers in [
+fn lock_is_lost_immediately_when_a_majority_loses_its_key() {
+    for responses in [
         [NOT_HELD, NOT_HELD],
         [HELD_BY_ANOTHER, NOT_HELD],
         [HELD_BY_ANOTHER, HELD_BY_ANOTHER],
     ] {
         let mut lock = held_lock();
-        lock.late_response(2, GRANTED);
+        lock.on_late_response(2, GRANTED);
         let loss = Loss {
             reason: LossReason::QuorumLost,
             release: nodes([0, 1, 2]),
         };
         assert_eq!(
-            extend(&mut lock, at(100), answers),
+            extend(&mut lock, at(100), responses),
             ExtensionStep::Lost(loss)
         );
         assert!(!lock.is_valid(at(102)));
@@ -170,32 +170,36 @@ fn a_lock_is_lost_at_once_when_a_majority_has_lost_its_key() {
 fn a_majority_without_the_key_is_also_noticed_after_the_extension_was_decided() {
     let mut lock = held_lock();
     let mut extension = lock.extend(ttl(1000), at(0)).unwrap();
-    lock.extension_timed_out(&mut extension, at(1));
-    assert_eq!(lock.extension_returned(&mut extension, 1, NOT_HELD), None);
+    lock.on_extension_timeout(&mut extension, at(1));
+    assert_eq!(
+        lock.on_late_extension_response(&mut extension, 1, NOT_HELD),
+        None
+    );
     assert!(lock.is_valid(at(1)));
     let loss = Loss {
         reason: LossReason::QuorumLost,
         release: nodes([0, 1]),
     };
     assert_eq!(
-        lock.extension_returned(&mut extension, 0, HELD_BY_ANOTHER),
+        lock.on_late_extension_response(&mut extension, 0, HELD_BY_ANOTHER),
         Some(loss)
     );
     assert!(!lock.is_valid(at(1)));
-    let again = lock.extension_returned(&mut extension, 2, NOT_HELD);
+    let again = lock.on_late_extension_response(&mut extension, 2, NOT_HELD);
     assert_eq!(again, None, "a loss is reported once");
 }
 
 #[test]
 fn overlapping_extensions_count_in_any_order() {
-    let answers = [(0, GRANTED), (1, GRANTED)];
-    for (order, ends) in [([0, 1], [100, 200]), ([1, 0], [200, 200])] {
+    let responses = [(0, GRANTED), (1, GRANTED)];
+    for (order, starts) in [([0, 1], [100, 200]), ([1, 0], [200, 200])] {
         let mut lock = held_lock();
         let mut extensions = [100, 200].map(|now| lock.extend(ttl(1000), at(now)).unwrap());
-        let steps = order.map(|index| answer(&mut lock, &mut extensions[index], &answers, at(300)));
+        let steps =
+            order.map(|index| respond(&mut lock, &mut extensions[index], &responses, at(300)));
         assert_eq!(
             steps,
-            ends.map(|end| ExtensionStep::Extended(at(end + VALIDITY)))
+            starts.map(|start| ExtensionStep::Extended(at(start + VALIDITY)))
         );
     }
 }
@@ -205,19 +209,19 @@ fn overlapping_extensions_do_not_share_votes() {
     let mut lock = held_lock();
     for node in 0..2 {
         let mut extension = lock.extend(ttl(1000), at(100)).unwrap();
-        let step = answer(&mut lock, &mut extension, &[(node, GRANTED)], at(200));
+        let step = respond(&mut lock, &mut extension, &[(node, GRANTED)], at(200));
         assert_eq!(step, ExtensionStep::Undecided);
     }
 }
 
 #[test]
 fn responses_after_the_end_are_ignored() {
-    let answers = [(0, GRANTED), (1, GRANTED)];
+    let responses = [(0, GRANTED), (1, GRANTED)];
     let mut lock = held_lock();
     let mut extension = lock.extend(ttl(1000), at(200)).unwrap();
     lock.finish();
     assert_eq!(
-        answer(&mut lock, &mut extension, &answers, at(300)),
+        respond(&mut lock, &mut extension, &responses, at(300)),
         ExtensionStep::Ignored
     );
     assert!(!lock.is_valid(at(301)));
@@ -229,13 +233,13 @@ fn late_responses_to_an_extension_show_which_nodes_have_the_key() {
     let mut extension = lock.extend(ttl(1000), at(500)).unwrap();
     for (node, response) in [(1, NOT_HELD), (2, GRANTED), (0, FAILED)] {
         assert_eq!(
-            lock.extension_returned(&mut extension, node, response),
+            lock.on_late_extension_response(&mut extension, node, response),
             None
         );
     }
     assert_eq!(lock.confirmed(), nodes([0, 2]));
     lock.finish();
-    lock.extension_returned(&mut extension, 1, GRANTED);
+    lock.on_late_extension_response(&mut extension, 1, GRANTED);
     assert_eq!(lock.confirmed(), nodes([0, 2]));
 }
 
@@ -272,10 +276,10 @@ fn a_detached_or_released_lock_cannot_be_extended_or_lost() {
     detached.detach();
     assert!(!detached.is_valid(at(1)));
     assert_eq!(detached.finish(), None);
-    assert_eq!(detached.late_response(2, GRANTED), LateResponse::Keep);
+    assert_eq!(detached.on_late_response(2, GRANTED), LateResponse::Keep);
     assert_eq!(detached.extend(ttl(1000), at(1)), Err(loss));
     assert_eq!(detached.end(), Some(LockEnd::Detached));
-    assert_eq!(detached.late_response(2, GRANTED), LateResponse::Keep);
+    assert_eq!(detached.on_late_response(2, GRANTED), LateResponse::Keep);
     assert_eq!(detached.finish(), None);
 
     let mut released = held_lock();
@@ -287,11 +291,11 @@ fn a_detached_or_released_lock_cannot_be_extended_or_lost() {
 /// A lock with a grace of 500 ms, extended at `at(100)` by nodes 0 and 1. Node 2 has no key.
 fn extended() -> (HeldLock, Extension) {
     let mut lock = held_lock_with(Timing::new(Drift::default()).grace(500 * MS));
-    lock.late_response(2, HELD_BY_ANOTHER);
+    lock.on_late_response(2, HELD_BY_ANOTHER);
     let mut extension = lock.extend(ttl(1000), at(100)).unwrap();
     assert!(!extension.has_succeeded());
-    let answers = [(2, NOT_HELD), (0, GRANTED), (1, GRANTED)];
-    let step = answer(&mut lock, &mut extension, &answers, at(110));
+    let responses = [(2, NOT_HELD), (0, GRANTED), (1, GRANTED)];
+    let step = respond(&mut lock, &mut extension, &responses, at(110));
     assert_eq!(step, ExtensionStep::Extended(at(100 + VALIDITY)));
     assert!(extension.has_succeeded());
     (lock, extension)
@@ -314,11 +318,11 @@ fn a_restored_key_expires_with_the_others_and_is_no_vote() {
         "the node was asked"
     );
 
-    assert_eq!(lock.late_response(2, GRANTED), LateResponse::Keep);
+    assert_eq!(lock.on_late_response(2, GRANTED), LateResponse::Keep);
     assert_eq!(lock.confirmed(), nodes([0, 1]));
     assert_eq!(lock.may_have_key(), nodes([0, 1, 2]));
     let mut next = lock.extend(ttl(1000), at(200)).unwrap();
-    lock.extension_answered(&mut next, 2, GRANTED, at(210));
+    lock.on_extension_response(&mut next, 2, GRANTED, at(210));
     assert_eq!(
         lock.confirmed(),
         nodes([0, 1, 2]),
@@ -335,17 +339,17 @@ fn a_key_that_is_restored_after_the_end_is_released() {
         Some(nodes([0, 1])),
         "a release could overtake the request"
     );
-    assert_eq!(lock.late_response(2, GRANTED), LateResponse::Release);
+    assert_eq!(lock.on_late_response(2, GRANTED), LateResponse::Release);
 }
 
 #[test]
-fn a_node_that_does_not_answer_is_asked_again_by_the_next_extension() {
+fn next_extension_retries_unresponsive_node() {
     let (mut lock, mut extension) = extended();
     lock.restore_key(&mut extension, at(150)).unwrap();
     let mut next = lock.extend(ttl(1000), at(200)).unwrap();
     assert_eq!(next.asked(), nodes([0, 1, 2]));
-    let answers = [(2, NOT_HELD), (0, GRANTED), (1, GRANTED)];
-    answer(&mut lock, &mut next, &answers, at(210));
+    let responses = [(2, NOT_HELD), (0, GRANTED), (1, GRANTED)];
+    respond(&mut lock, &mut next, &responses, at(210));
     assert!(
         lock.restore_key(&mut next, at(210)).is_some(),
         "the first may be lost"
@@ -353,7 +357,7 @@ fn a_node_that_does_not_answer_is_asked_again_by_the_next_extension() {
     lock.extend(ttl(1000), at(300)).unwrap();
     assert_eq!(lock.finish(), Some(nodes([0, 1, 2])));
     for _ in 0..2 {
-        assert_eq!(lock.late_response(2, GRANTED), LateResponse::Release);
+        assert_eq!(lock.on_late_response(2, GRANTED), LateResponse::Release);
     }
 }
 
@@ -366,22 +370,22 @@ fn a_key_is_only_restored_while_the_lock_is_held() {
 }
 
 #[test]
-fn a_node_that_refuses_to_restore_several_keys_may_still_have_some_of_them() {
+fn refused_multi_key_restore_may_leave_some_keys() {
     let (mut lock, mut extension) = extended();
     lock.nodes.possible.insert(2);
     assert!(lock.restore_key(&mut extension, at(120)).is_some());
     assert_eq!(lock.finish(), Some(nodes([0, 1])));
     assert_eq!(
-        lock.late_response(2, HELD_BY_ANOTHER),
+        lock.on_late_response(2, HELD_BY_ANOTHER),
         LateResponse::Release
     );
 }
 
 /// Extends a lock at `at(100)`. Node 0 has failed, and node 2 has no key.
 fn fail_to_extend(lock: &mut HeldLock) -> Extension {
-    lock.late_response(2, HELD_BY_ANOTHER);
+    lock.on_late_response(2, HELD_BY_ANOTHER);
     let mut extension = lock.extend(ttl(1000), at(100)).unwrap();
-    let step = answer(lock, &mut extension, &[(0, FAILED), (2, NOT_HELD)], at(110));
+    let step = respond(lock, &mut extension, &[(0, FAILED), (2, NOT_HELD)], at(110));
     assert_eq!(step, ExtensionStep::Unchanged(RoundOutcome::Refused));
     extension
 }
@@ -391,10 +395,13 @@ fn restored_after_a_failure() -> (HeldLock, Extension) {
     let mut lock = held_lock();
     let mut extension = fail_to_extend(&mut lock);
     assert_eq!(lock.restore_key(&mut extension, at(110)), None);
-    assert_eq!(lock.extension_returned(&mut extension, 1, GRANTED), None);
+    assert_eq!(
+        lock.on_late_extension_response(&mut extension, 1, GRANTED),
+        None
+    );
     let restore = lock.restore_key(&mut extension, at(120)).unwrap();
     assert_eq!(restore.nodes, nodes([2]));
-    lock.late_response(2, GRANTED);
+    lock.on_late_response(2, GRANTED);
     assert_eq!(lock.valid_until(), at(VALIDITY));
     let next = lock.extend(ttl(1000), at(200)).unwrap();
     (lock, next)
@@ -403,8 +410,8 @@ fn restored_after_a_failure() -> (HeldLock, Extension) {
 #[test]
 fn a_key_that_is_restored_after_a_failed_extension_counts_in_the_next() {
     let (mut lock, mut next) = restored_after_a_failure();
-    let answers = [(0, FAILED), (1, GRANTED), (2, GRANTED)];
-    let step = answer(&mut lock, &mut next, &answers, at(210));
+    let responses = [(0, FAILED), (1, GRANTED), (2, GRANTED)];
+    let step = respond(&mut lock, &mut next, &responses, at(210));
     assert_eq!(step, ExtensionStep::Extended(at(200 + VALIDITY)));
     assert_eq!(lock.restored(), NodeSet::EMPTY);
 }
@@ -412,8 +419,8 @@ fn a_key_that_is_restored_after_a_failed_extension_counts_in_the_next() {
 #[test]
 fn restored_keys_do_not_undo_a_reset_that_overlaps_an_extension() {
     let (mut lock, mut next) = restored_after_a_failure();
-    let answers = [(2, GRANTED), (1, NOT_HELD), (0, FAILED)];
-    answer(&mut lock, &mut next, &answers, at(210));
+    let responses = [(2, GRANTED), (1, NOT_HELD), (0, FAILED)];
+    respond(&mut lock, &mut next, &responses, at(210));
     assert_eq!(lock.end(), Some(LockEnd::Lost(LossReason::QuorumLost)));
     assert_eq!(lock.restore_key(&mut next, at(210)), None);
 }
@@ -422,28 +429,28 @@ fn restored_keys_do_not_undo_a_reset_that_overlaps_an_extension() {
 fn nothing_is_restored_if_no_majority_can_have_the_key() {
     let mut lock = held_lock();
     let mut extension = fail_to_extend(&mut lock);
-    let loss = lock.extension_returned(&mut extension, 1, NOT_HELD);
+    let loss = lock.on_late_extension_response(&mut extension, 1, NOT_HELD);
     assert_eq!(loss.unwrap().reason, LossReason::QuorumLost);
     assert_eq!(lock.restore_key(&mut extension, at(120)), None);
 }
 
 #[test]
 fn a_failed_adoption_restores_nothing() {
-    for until in [None, Some(at(500))] {
+    for expiry in [None, Some(at(500))] {
         let timing = Timing::new(Drift::default());
-        let mut lock = HeldLock::resume(quorum(3), timing, ttl(1000), at(0), until);
+        let mut lock = HeldLock::resume(quorum(3), timing, ttl(1000), at(0), expiry);
         let mut extension = fail_to_extend(&mut lock);
-        lock.extension_returned(&mut extension, 1, GRANTED);
+        lock.on_late_extension_response(&mut extension, 1, GRANTED);
         assert_eq!(lock.restore_key(&mut extension, at(120)), None);
     }
 }
 
-/// Resumes a lease that was valid until `until`, and extends it by a second on a single node.
-fn resumed(timing: Timing, until: impl Into<Option<u64>>, now: u64) -> (HeldLock, ExtensionStep) {
-    let until = until.into().map(at);
-    let mut lock = HeldLock::resume(quorum(1), timing, ttl(1000), at(0), until);
+/// Resumes a lease that was valid until `expiry`, and extends it by a second on a single node.
+fn resumed(timing: Timing, expiry: impl Into<Option<u64>>, now: u64) -> (HeldLock, ExtensionStep) {
+    let expiry = expiry.into().map(at);
+    let mut lock = HeldLock::resume(quorum(1), timing, ttl(1000), at(0), expiry);
     let mut extension = lock.extend(ttl(1000), at(0)).unwrap();
-    let step = lock.extension_answered(&mut extension, 0, GRANTED, at(now));
+    let step = lock.on_extension_response(&mut extension, 0, GRANTED, at(now));
     (lock, step)
 }
 
@@ -486,10 +493,10 @@ fn resuming_a_lease_never_shortens_it() {
 #[test]
 fn after_a_success_the_refusals_of_an_earlier_extension_have_no_effect() {
     let mut lock = held_lock();
-    lock.late_response(2, GRANTED);
+    lock.on_late_response(2, GRANTED);
     let [mut first, mut second, mut third] =
         [100; 3].map(|millis| lock.extend(ttl(1000), at(millis)).unwrap());
-    answer(
+    respond(
         &mut lock,
         &mut second,
         &[(1, GRANTED), (2, GRANTED)],
@@ -497,11 +504,11 @@ fn after_a_success_the_refusals_of_an_earlier_extension_have_no_effect() {
     );
 
     let refusals = [(0, NOT_HELD), (2, NOT_HELD)];
-    let step = answer(&mut lock, &mut first, &refusals, at(103));
+    let step = respond(&mut lock, &mut first, &refusals, at(103));
     assert_eq!(step, ExtensionStep::Unchanged(RoundOutcome::Refused));
     // If a reset has caused the refusals, restoring the keys would undo it.
     assert_eq!(lock.restore_key(&mut first, at(103)), None);
 
-    let step = answer(&mut lock, &mut third, &refusals, at(105));
+    let step = respond(&mut lock, &mut third, &refusals, at(105));
     assert!(matches!(step, ExtensionStep::Lost(_)), "{step:?}");
 }

@@ -11,10 +11,10 @@ use Event::{Raised, Timeout, Voted};
 use RoundOutcome::{Refused, TooLate, Unavailable};
 use State::{Confirmed, Failed, Raise, Undecided};
 
-/// The answer of a node that does not support fencing.
+/// The response from a node that does not support fencing.
 const WITHOUT_COUNTER: NodeResponse = GRANTED;
 
-/// The answer of a node with this counter.
+/// The response from a node with this counter.
 const fn counter(value: u64) -> NodeResponse {
     NodeResponse::Vote(Vote::granted().with_fence(Fence::new(value)))
 }
@@ -31,9 +31,9 @@ fn start(nodes: usize) -> Attempt {
 /// What happens to a fenced attempt.
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// A node answers the request to acquire the lock.
+    /// A node responds to the request to acquire the lock.
     Voted(usize, NodeResponse),
-    /// A node answers the request to raise its counter.
+    /// A node responds to the request to raise its counter.
     Raised(usize, NodeResponse),
     Timeout,
 }
@@ -62,9 +62,9 @@ impl From<AttemptProgress> for State {
 
 fn apply(attempt: &mut Attempt, event: Event, now: Moment) -> State {
     match event {
-        Voted(node, response) => attempt.answered(node, response, now),
-        Raised(node, response) => attempt.fence_raised(node, response, now),
-        Timeout => attempt.timed_out(now),
+        Voted(node, response) => attempt.on_response(node, response, now),
+        Raised(node, response) => attempt.on_raise_response(node, response, now),
+        Timeout => attempt.on_timeout(now),
     }
     .into()
 }
@@ -233,7 +233,7 @@ fn a_timeout_ends_the_confirmation() {
     assert_eq!(
         states(5, events)[6],
         Failed(Refused),
-        "only one of five nodes did not answer"
+        "only one of five nodes did not respond"
     );
 }
 
@@ -304,7 +304,7 @@ fn unexpected_responses_are_ignored() {
 fn a_lock_without_fencing_has_no_fence() {
     let mut attempt = start(1);
     assert_eq!(apply(&mut attempt, Raised(0, counter(1)), at(1)), Undecided);
-    let AttemptProgress::Granted(lock) = attempt.answered(0, counter(7), at(1)) else {
+    let AttemptProgress::Granted(lock) = attempt.on_response(0, counter(7), at(1)) else {
         panic!("the only node granted the lock");
     };
     assert_eq!(lock.fence(), None);
@@ -381,9 +381,13 @@ impl Exploration {
     fn voted(mut self, node: usize, response: NodeResponse, decided: &mut usize) {
         self.votes[node] = Some(response);
         let state = apply(&mut self.fenced, Voted(node, response), at(1));
-        match self.unfenced.answered(node, response, at(1)) {
+        match self.unfenced.on_response(node, response, at(1)) {
             AttemptProgress::Granted(_) => {
-                let highest = self.votes.iter().filter_map(|vote| counter_of(*vote)).max();
+                let highest = self
+                    .votes
+                    .iter()
+                    .filter_map(|vote| granted_counter(*vote))
+                    .max();
                 self.fence.get_or_insert(highest.unwrap_or_default());
                 self.check(state, decided);
             }
@@ -409,12 +413,12 @@ impl Exploration {
         let fence = self.fence.unwrap();
         let majority = self.votes.len() / 2 + 1;
         let all = 0..self.votes.len();
-        let has_fence = |response| counter_of(response) == Some(fence);
+        let has_fence = |response| granted_counter(response) == Some(fence);
         let is_confirmed =
             |&node: &usize| has_fence(self.votes[node]) || has_fence(self.raises[node]);
         let confirmed = all.clone().filter(is_confirmed).count();
         let is_below =
-            |&node: &usize| counter_of(self.votes[node]).is_some_and(|value| value < fence);
+            |&node: &usize| granted_counter(self.votes[node]).is_some_and(|value| value < fence);
         let below: NodeSet = all.clone().filter(is_below).collect();
         let can_confirm = |&node: &usize| {
             self.votes[node].is_none() || (below.contains(node) && self.raises[node].is_none())
@@ -441,7 +445,7 @@ impl Exploration {
 }
 
 /// The counter in the response of a node that did what was requested.
-fn counter_of(response: Option<NodeResponse>) -> Option<u64> {
+fn granted_counter(response: Option<NodeResponse>) -> Option<u64> {
     match response? {
         NodeResponse::Vote(Vote::Granted { counter }) => counter.map(Fence::get),
         _ => None,

@@ -24,7 +24,7 @@ fn a_released_lock_is_invalid_and_lists_its_nodes_once() {
 #[test]
 fn a_late_grant_counts_as_a_vote_while_the_lock_is_held() {
     let mut lock = held_lock();
-    assert_eq!(lock.late_response(2, GRANTED), LateResponse::Keep);
+    assert_eq!(lock.on_late_response(2, GRANTED), LateResponse::Keep);
     assert_eq!(lock.confirmed(), nodes([0, 1, 2]));
     assert_eq!(lock.finish(), Some(nodes([0, 1, 2])));
 }
@@ -38,7 +38,7 @@ fn a_late_grant_is_released_after_the_lock_has_ended() {
     ] {
         let mut lock = held_lock();
         lock.finish();
-        assert_eq!(lock.late_response(2, response), expected);
+        assert_eq!(lock.on_late_response(2, response), expected);
         assert!(!lock.is_valid(at(1)));
     }
 }
@@ -51,18 +51,18 @@ fn a_node_with_a_late_failure_is_released_unless_it_certainly_has_no_key() {
         (HELD_BY_ANOTHER, nodes([0, 1])),
     ] {
         let mut lock = held_lock();
-        lock.late_response(2, response);
+        lock.on_late_response(2, response);
         assert_eq!(lock.finish(), Some(released));
     }
 }
 
 #[test]
-fn a_node_that_had_the_key_before_is_released_whatever_it_answers() {
+fn node_that_had_the_key_is_released_regardless_of_its_response() {
     for response in [NOT_SENT, GRANTED, NOT_HELD] {
         let mut lock = held_lock();
         lock.nodes.possible.insert(2);
         lock.finish();
-        assert_eq!(lock.late_response(2, response), LateResponse::Release);
+        assert_eq!(lock.on_late_response(2, response), LateResponse::Release);
     }
 }
 
@@ -98,11 +98,11 @@ fn a_force_released_lock_is_lost_when_no_majority_is_left() {
     for bits in 0_u8..8 {
         let removed: NodeSet = (0..3).filter(|node| bits & (1 << node) != 0).collect();
         let mut lock = held_lock();
-        let loss = lock.tokens_removed(removed);
+        let loss = lock.on_reset(removed);
         assert_eq!(loss.is_some(), removed.len() >= 2, "{removed:?}");
         assert_eq!(lock.is_valid(at(1)), loss.is_none(), "{removed:?}");
         if loss.is_some() {
-            // Node 2 is released when it has answered.
+            // Node 2 is released when it has responded.
             let expected = Loss {
                 reason: LossReason::QuorumLost,
                 release: nodes([0, 1]),
@@ -118,13 +118,16 @@ fn a_force_released_lock_is_lost_when_no_majority_is_left() {
 #[test]
 fn a_node_without_the_key_does_not_count_after_a_force_release() {
     let mut lock = held_lock();
-    assert_eq!(lock.late_response(2, HELD_BY_ANOTHER), LateResponse::Keep);
+    assert_eq!(
+        lock.on_late_response(2, HELD_BY_ANOTHER),
+        LateResponse::Keep
+    );
     let loss = Loss {
         reason: LossReason::QuorumLost,
         release: nodes([0, 1]),
     };
     assert_eq!(
-        lock.tokens_removed(nodes([0])),
+        lock.on_reset(nodes([0])),
         Some(loss),
         "only node 1 has the key"
     );
@@ -134,9 +137,9 @@ fn a_node_without_the_key_does_not_count_after_a_force_release() {
 #[test]
 fn a_released_lock_cannot_be_lost_by_a_force_release() {
     let mut lock = held_lock();
-    lock.late_response(2, NOT_HELD);
+    lock.on_late_response(2, NOT_HELD);
     lock.finish();
-    assert_eq!(lock.tokens_removed(nodes([0, 1, 2])), None);
+    assert_eq!(lock.on_reset(nodes([0, 1, 2])), None);
     assert_eq!(lock.end(), Some(LockEnd::Released));
 }
 

@@ -7,12 +7,12 @@ const B: Fingerprint = Fingerprint::new(3);
 /// A holder that does not notify waiters.
 const OTHER_LIBRARY: Fingerprint = Fingerprint::new(2);
 
-/// The answer of a node that has a key of this holder.
+/// The response from a node that has a key of this holder.
 fn held_by(holder: Fingerprint, remaining: u32) -> NodeResponse {
     NodeResponse::Vote(Vote::held_by(holder, Some(MS * remaining)))
 }
 
-/// A subscribed waiter without random pauses.
+/// A subscribed waiter without jitter.
 fn context() -> WaitContext {
     WaitContext {
         now: at(0),
@@ -27,15 +27,15 @@ fn context() -> WaitContext {
     }
 }
 
-fn plan(of: &[NodeResponse], context: WaitContext) -> WaitPlan {
-    WaitPlan::after(&responses(of), context)
+fn plan(per_node: &[NodeResponse], context: WaitContext) -> WaitPlan {
+    WaitPlan::new(&responses(per_node), context)
 }
 
 fn ticket(number: u64) -> Ticket {
     Ticket::after(number - 1, 0, 100 * MS)
 }
 
-fn turn_of(number: u64) -> Notification {
+fn reserved_for(number: u64) -> Notification {
     Notification {
         next: Some(ticket(number)),
     }
@@ -46,7 +46,7 @@ fn the_responses_show_what_blocked_an_attempt() {
     const PENDING: NodeResponse = NodeResponse::Pending;
     let a = held_by(A, 9);
     let b = held_by(B, 9);
-    for (of, expected) in [
+    for (per_node, expected) in [
         (&[a, a, GRANTED][..], BlockedBy::Holder(A)),
         (&[a, a, PENDING], BlockedBy::Holder(A)),
         (&[a, a, held_by(A, 1), GRANTED], BlockedBy::Holder(A)),
@@ -58,7 +58,11 @@ fn the_responses_show_what_blocked_an_attempt() {
         (&[a, FAILED, FAILED], BlockedBy::Outage),
         (&[FAILED], BlockedBy::Outage),
     ] {
-        assert_eq!(BlockedBy::of(&responses(of)), expected, "{of:?}");
+        assert_eq!(
+            BlockedBy::from_responses(&responses(per_node)),
+            expected,
+            "{per_node:?}"
+        );
     }
 }
 
@@ -67,7 +71,7 @@ fn a_missing_response_can_reveal_the_holder() {
     const PENDING: NodeResponse = NodeResponse::Pending;
     let a = held_by(A, 900);
     let b = held_by(B, 900);
-    for (of, expected) in [
+    for (per_node, expected) in [
         (&[a, PENDING][..], true),
         (&[a, a, PENDING, GRANTED], true),
         (&[a, b, PENDING], true),
@@ -79,9 +83,9 @@ fn a_missing_response_can_reveal_the_holder() {
         (&[a, GRANTED], false),
     ] {
         assert_eq!(
-            BlockedBy::could_still_change(&responses(of)),
+            BlockedBy::could_still_change(&responses(per_node)),
             expected,
-            "{of:?}"
+            "{per_node:?}"
         );
     }
 }
@@ -127,14 +131,14 @@ fn a_waiter_polls_if_it_would_not_be_notified() {
 
 #[test]
 fn a_waiter_tries_when_its_own_ticket_a_later_one_or_none_is_called() {
-    for notification in [turn_of(5), turn_of(6), Notification::default()] {
+    for notification in [reserved_for(5), reserved_for(6), Notification::default()] {
         let mut plan = plan(&[held_by(A, 3000); 3], context());
-        plan.notified(0, notification, at(10));
-        plan.notified(0, notification, at(10));
+        plan.on_notification(0, notification, at(10));
+        plan.on_notification(0, notification, at(10));
         assert_eq!(plan.due(), at(11), "the other nodes get a round trip");
-        plan.notified(2, notification, at(10));
+        plan.on_notification(2, notification, at(10));
         assert_eq!(plan.due(), at(10));
-        plan.notified(1, turn_of(4), at(10));
+        plan.on_notification(1, reserved_for(4), at(10));
         assert_eq!(
             plan.due(),
             at(10),
@@ -146,7 +150,7 @@ fn a_waiter_tries_when_its_own_ticket_a_later_one_or_none_is_called() {
 #[test]
 fn nodes_that_were_free_count_towards_the_majority() {
     let mut plan = plan(&[held_by(A, 3000), held_by(A, 3000), GRANTED], context());
-    plan.notified(0, turn_of(5), at(10));
+    plan.on_notification(0, reserved_for(5), at(10));
     assert_eq!(plan.due(), at(10));
 }
 
@@ -160,16 +164,16 @@ fn the_turn_of_an_earlier_ticket_postpones_the_attempt_but_not_the_regular_check
                 ..context()
             },
         );
-        plan.notified(0, turn_of(3), at(10));
+        plan.on_notification(0, reserved_for(3), at(10));
         assert_eq!(plan.due(), at(210));
-        plan.notified(0, turn_of(4), at(4990));
+        plan.on_notification(0, reserved_for(4), at(4990));
         assert_eq!(plan.due(), at(5000));
     }
 }
 
 #[test]
 fn waiters_try_at_random_times_unless_the_lock_is_reserved() {
-    for (notification, due) in [(turn_of(5), at(10)), (Notification::default(), at(11))] {
+    for (notification, due) in [(reserved_for(5), at(10)), (Notification::default(), at(11))] {
         let mut plan = plan(
             &[held_by(A, 3000)],
             WaitContext {
@@ -177,7 +181,7 @@ fn waiters_try_at_random_times_unless_the_lock_is_reserved() {
                 ..context()
             },
         );
-        plan.notified(0, notification, at(10));
+        plan.on_notification(0, notification, at(10));
         assert_eq!(plan.due(), due);
     }
 }
@@ -185,23 +189,23 @@ fn waiters_try_at_random_times_unless_the_lock_is_reserved() {
 #[test]
 fn a_waiter_tries_again_when_it_may_have_missed_a_notification() {
     let mut plan = plan(&[held_by(A, 3000)], context());
-    plan.resubscribed(at(10));
+    plan.on_resubscribe(at(10));
     assert_eq!(plan.due(), at(10));
 }
 
 #[test]
-fn the_pause_after_a_split_vote_doubles_and_only_the_first_ends_with_a_notification() {
-    for (split_votes, pause) in [(1, 4), (2, 8), (3, 16), (30, 400)] {
+fn split_vote_backoff_doubles_and_notifications_only_shorten_the_first() {
+    for (split_votes, backoff) in [(1, 4), (2, 8), (3, 16), (30, 400)] {
         let context = WaitContext {
             split_votes,
             random: u32::MAX,
             ..context()
         };
         let mut plan = plan(&[held_by(A, 3000), held_by(B, 3000), GRANTED], context);
-        assert_eq!(plan.due(), at(pause));
-        (0..3).for_each(|node| plan.notified(node, turn_of(6), at(1)));
-        assert_eq!(plan.due(), at(if split_votes == 1 { 1 } else { pause }));
-        plan.notified(0, turn_of(5), at(2));
+        assert_eq!(plan.due(), at(backoff));
+        (0..3).for_each(|node| plan.on_notification(node, reserved_for(6), at(1)));
+        assert_eq!(plan.due(), at(if split_votes == 1 { 1 } else { backoff }));
+        plan.on_notification(0, reserved_for(5), at(2));
         assert!(
             plan.due() <= at(2),
             "a majority is reserved for this waiter"

@@ -116,7 +116,7 @@ impl Model for World {
             Event::Start(client) => self.start(&mut state, client),
             Event::TimeOut(client) => {
                 if let Some(running) = &mut state.clients[client].running {
-                    let progress = running.attempt.timed_out(NOW);
+                    let progress = running.attempt.on_timeout(NOW);
                     state.progress(client, progress);
                 }
             }
@@ -153,7 +153,7 @@ impl Model for World {
 
 impl World {
     fn start(&self, state: &mut State, i: usize) {
-        let quorum = Quorum::of(self.counters.len()).expect("at least one node");
+        let quorum = Quorum::new(self.counters.len()).expect("at least one node");
         let ttl = Ttl::new(Duration::from_secs(10)).expect("a valid constant");
         let timing = Timing::new(Drift::default());
         let highest_before = state
@@ -234,13 +234,13 @@ impl State {
         };
         let response = NodeResponse::from(answer);
         let progress = match request.operation {
-            Operation::Acquire(_) => running.attempt.answered(node, response, NOW),
+            Operation::Acquire(_) => running.attempt.on_response(node, response, NOW),
             Operation::Raise(fence) => {
                 running.pending.remove(node);
                 if answer == Answer::Granted(fence) {
                     running.confirmed.insert(node);
                 }
-                running.attempt.fence_raised(node, response, NOW)
+                running.attempt.on_raise_response(node, response, NOW)
             }
         };
         self.progress(i, progress);

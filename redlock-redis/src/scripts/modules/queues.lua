@@ -9,9 +9,9 @@ local queues = {}
 local RESERVED, TICKET_LENGTH = 'redlocks:reserved:', 32
 
 -- The queue's TTL doubles as the throttle timer, which saves a key. A release that notifies all
--- waiters sets the longer of these lifetimes, and throttling lasts until the TTL drops to the
+-- waiters sets the longer of these TTLs, and throttling lasts until the TTL drops to the
 -- shorter one.
-local LIFETIME, THROTTLED_LIFETIME = 14900, 15000
+local QUEUE_TTL, THROTTLED_TTL = 14900, 15000
 
 -- Returns the ticket at `index` ('0' is the first, '-1' the last). The index is a string because
 -- the server is slow to format numbers.
@@ -20,7 +20,7 @@ local function ticket_at(queue, index)
   return type(found) == 'table' and found[1]
 end
 
-local function remaining_life(queue)
+local function remaining_ttl(queue)
   return tonumber(redis.pcall('PTTL', queue)) or 0
 end
 
@@ -54,10 +54,10 @@ end
 function queues.join(lock, ticket)
   -- During a slot migration, this fails unless both keys are on this server. Creating a second copy
   -- of the queue would halt the migration.
-  local is_here = type(redis.pcall('EXISTS', lock.key, lock.queue)) == 'number'
-  if is_here and type(redis.pcall('ZADD', lock.queue, 0, ticket)) == 'number' then
-    if remaining_life(lock.queue) < LIFETIME then
-      redis.pcall('PEXPIRE', lock.queue, LIFETIME)
+  local is_local = type(redis.pcall('EXISTS', lock.key, lock.queue)) == 'number'
+  if is_local and type(redis.pcall('ZADD', lock.queue, 0, ticket)) == 'number' then
+    if remaining_ttl(lock.queue) < QUEUE_TTL then
+      redis.pcall('PEXPIRE', lock.queue, QUEUE_TTL)
     end
     local excess = ticket_at(lock.queue, '1024')
     if excess then
@@ -97,16 +97,16 @@ end
 
 -- Reserves a just-deleted key for the first ticket in the queue and notifies waiters. While
 -- throttled, only that ticket's owner is notified.
-function queues.pass_on(lock)
+function queues.hand_off(lock)
   local channel = string.gsub(lock.queue, '^redlocks:queue', 'redlocks:released')
   local first = ticket_at(lock.queue, '0')
   if first and redis.pcall('ZREM', lock.queue, first) == 1 then
     local millis = tonumber(string.match(first, ':(%d+)$'))
     if millis and redis.pcall('SET', lock.key, RESERVED .. first, 'PX', millis).ok then
-      if remaining_life(lock.queue) > LIFETIME then
+      if remaining_ttl(lock.queue) > QUEUE_TTL then
         channel = channel .. '#redlocks:' .. string.match(first, ':(%d+)')
       else
-        redis.pcall('PEXPIRE', lock.queue, THROTTLED_LIFETIME)
+        redis.pcall('PEXPIRE', lock.queue, THROTTLED_TTL)
       end
       return redis.pcall('PUBLISH', channel, first)
     end

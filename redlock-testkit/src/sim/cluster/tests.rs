@@ -33,7 +33,7 @@ fn token(name: &str) -> Token {
 }
 
 impl LinkTest {
-    /// `None` if there is no answer within a second.
+    /// `None` if there is no response within a second.
     fn acquire(&self, name: &str) -> Option<Result<Vote, NodeError>> {
         let token = token(name);
         let ttl = Ttl::new(10_000 * MS).unwrap();
@@ -63,27 +63,27 @@ fn requests_and_replies_have_a_latency() {
     });
     let start = fixture.sim.now();
     assert_eq!(fixture.acquire("a").unwrap().unwrap(), Vote::granted());
-    let took = fixture.sim.now().since(start);
+    let elapsed = fixture.sim.now().since(start);
     assert!(
-        took >= 4 * MS && took <= 6 * MS + Duration::from_micros(1),
-        "{took:?}"
+        elapsed >= 4 * MS && elapsed <= 6 * MS + Duration::from_micros(1),
+        "{elapsed:?}"
     );
 }
 
 #[test]
-fn a_lost_request_is_not_executed_and_a_lost_reply_leaves_a_key() {
-    for (silence, name) in [(0.0, "closed"), (1.0, "silent")] {
-        let lose_request = Network {
-            lose_request: 1.0,
-            silence,
+fn dropped_request_is_not_executed_and_dropped_reply_leaves_a_key() {
+    for (blackhole, name) in [(0.0, "closed"), (1.0, "blackholed")] {
+        let drop_request = Network {
+            drop_request: 1.0,
+            blackhole,
             ..Network::default()
         };
-        let lose_reply = Network {
-            lose_reply: 1.0,
-            silence,
+        let drop_reply = Network {
+            drop_reply: 1.0,
+            blackhole,
             ..Network::default()
         };
-        for (network, keys) in [(lose_request, 0), (lose_reply, 1)] {
+        for (network, keys) in [(drop_request, 0), (drop_reply, 1)] {
             let fixture = fixture(network);
             match fixture.acquire(name) {
                 Some(result) => {
@@ -91,7 +91,7 @@ fn a_lost_request_is_not_executed_and_a_lost_reply_leaves_a_key() {
                     assert_eq!(failure.kind(), FailureKind::Closed);
                     assert_eq!(failure.delivery(), Delivery::Unknown);
                 }
-                None => assert_eq!(name, "silent"),
+                None => assert_eq!(name, "blackholed"),
             }
             assert_eq!(fixture.tokens().len(), keys, "{name}");
         }
@@ -185,9 +185,9 @@ fn a_node_that_is_down_refuses_connections_or_closes_them() {
 }
 
 #[test]
-fn a_cut_link_is_silent_until_it_is_mended() {
+fn partitioned_link_is_unresponsive_until_healed() {
     let fixture = fixture(Network::default());
-    fixture.link.cut();
+    fixture.link.partition();
     assert!(fixture.acquire("a").is_none());
     assert!(fixture.tokens().is_empty());
     fixture.link.heal();

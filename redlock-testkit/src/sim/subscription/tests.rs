@@ -88,8 +88,8 @@ fn a_notification_takes_the_latency_of_the_network() {
     let start = fixture.sim.now();
     let notification = fixture.acquire_and_release("t");
     assert_eq!(fixture.sim.block_on(stream.next()), Some(notification));
-    let took = fixture.sim.now().since(start);
-    assert!(took >= 5 * MS && took <= 9 * MS, "{took:?}");
+    let elapsed = fixture.sim.now().since(start);
+    assert!(elapsed >= 5 * MS && elapsed <= 9 * MS, "{elapsed:?}");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn requests_for_notifications_use_the_network() {
     );
 
     fixture.cluster.network(Network {
-        lose_request: 1.0,
+        drop_request: 1.0,
         ..Network::default()
     });
     assert_eq!(
@@ -131,14 +131,14 @@ fn requests_for_notifications_use_the_network() {
 }
 
 #[test]
-fn notifications_are_lost_and_duplicated_as_configured() {
+fn notifications_are_dropped_and_duplicated_as_configured() {
     let fixture = fixture(3);
     let mut stream = fixture.subscribe();
-    for (lose_notification, duplicate_notification, times) in
+    for (drop_notification, duplicate_notification, times) in
         [(1.0, 1.0, 0), (0.0, 1.0, 2), (0.0, 0.0, 1)]
     {
         let network = Network {
-            lose_notification,
+            drop_notification,
             duplicate_notification,
             ..Network::default()
         };
@@ -186,7 +186,7 @@ fn all_streams_of_a_link_end_with_its_connection() {
         let mut others = fixture.try_subscribe(&other).unwrap();
         if by_network {
             fixture.cluster.network(Network {
-                end_streams: 1.0,
+                close_subscriptions: 1.0,
                 ..Network::default()
             });
             fixture.acquire_and_release("t");
@@ -196,7 +196,7 @@ fn all_streams_of_a_link_end_with_its_connection() {
             );
             fixture.cluster.network(Network::default());
         } else {
-            fixture.link.end_streams();
+            fixture.link.close_subscriptions();
             fixture.sim.advance(1_000 * MS);
             let notification = fixture.acquire_and_release("t");
             assert_eq!(fixture.read(&mut others), (vec![notification], false));
@@ -216,15 +216,15 @@ fn all_streams_of_a_link_end_with_its_connection() {
 fn streams_end_when_the_node_crashes_or_notifications_are_forbidden() {
     let end: [fn(&MemoryNode); 3] = [
         MemoryNode::crash,
-        MemoryNode::cut_subscriptions,
+        MemoryNode::close_subscriptions,
         MemoryNode::forbid_notifications,
     ];
     for end in end {
-        for cut in [false, true] {
+        for partitioned in [false, true] {
             let fixture = fixture(5);
             let mut stream = fixture.subscribe();
-            if cut {
-                fixture.link.cut();
+            if partitioned {
+                fixture.link.partition();
             }
             end(fixture.node());
             assert!(
@@ -237,10 +237,10 @@ fn streams_end_when_the_node_crashes_or_notifications_are_forbidden() {
 }
 
 #[test]
-fn a_cut_link_loses_notifications_until_it_is_mended() {
+fn partitioned_link_drops_notifications_until_healed() {
     let fixture = fixture(6);
     let mut stream = fixture.subscribe();
-    fixture.link.cut();
+    fixture.link.partition();
     fixture.acquire_and_release("t");
     assert_eq!(fixture.read(&mut stream), (vec![], false));
     fixture.link.heal();
@@ -254,7 +254,7 @@ fn a_dropped_subscribe_leaves_no_subscription() {
         let fixture = fixture(seed);
         let unreliable = Network {
             duplicate: 0.5,
-            lose_reply: 0.3,
+            drop_reply: 0.3,
             connections: 3,
             ..Network::default()
         };
@@ -281,9 +281,9 @@ fn the_seed_determines_which_notifications_arrive() {
     let run = |seed| {
         let fixture = fixture(seed);
         let unreliable = Network {
-            lose_notification: 0.3,
+            drop_notification: 0.3,
             duplicate_notification: 0.3,
-            end_streams: 0.05,
+            close_subscriptions: 0.05,
             connections: 2,
             ..Network::default()
         };

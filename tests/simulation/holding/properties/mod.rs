@@ -51,7 +51,7 @@ impl HoldingTest {
             .ttl(TTL)
             .node_timeout(NODE_TIMEOUT)
             .retry(Retry::fixed(PAUSE).unlimited())
-            .random(Arc::new(SimRandom::new(self.random().number())))
+            .random(Arc::new(SimRandom::new(self.random().next_u64())))
             .runtime(client.shared());
         (client, redlock)
     }

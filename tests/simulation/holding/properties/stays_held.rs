@@ -70,8 +70,8 @@ pub(crate) fn restores_keys_again(recorder: &Recorder) -> CheckResult {
         .block_on(guard.extend(TTL))
         .expect("two nodes have the key");
     fixture.cluster.network(Network {
-        lose_request: 1.0,
-        silence: 1.0,
+        drop_request: 1.0,
+        blackhole: 1.0,
         ..Network::default()
     });
     fixture.sim.advance(NODE_TIMEOUT / 10);

@@ -313,7 +313,7 @@ impl Turns {
     }
 
     fn saw(&self, number: usize, event: &'static str) {
-        self.sim.note(format_args!("process {number}: {event}"));
+        self.sim.log(format_args!("process {number}: {event}"));
         self.recorder.saw(event);
     }
 }

@@ -92,7 +92,7 @@ fn run(recorder: &Recorder, draw: fn(&SimRandom) -> TurnSettings) {
     let sim = recorder.sim().clone();
     let random = sim.random();
     let settings = Arc::new(draw(random));
-    sim.note(format_args!("{settings:?}"));
+    sim.log(format_args!("{settings:?}"));
     let cluster = SimCluster::new(&sim, settings.nodes);
     cluster.network(Network {
         min_latency: settings.latency / up_to(random, 4),
@@ -151,7 +151,7 @@ impl Process {
     ) -> Self {
         let client = sim.client();
         let node = |(index, link): (usize, SimLink)| {
-            link.distance(settings.distances[number]);
+            link.extra_latency(settings.distances[number]);
             Intercepted {
                 link,
                 interceptor: ReportAttempts {
@@ -167,7 +167,7 @@ impl Process {
             .owner(number.to_string())
             .node_timeout(NODE_TIMEOUT)
             .runtime(client.shared())
-            .random(Arc::new(SimRandom::new(sim.random().number())))
+            .random(Arc::new(SimRandom::new(sim.random().next_u64())))
             .build()
             .expect("the settings are valid");
         let sim = sim.clone();

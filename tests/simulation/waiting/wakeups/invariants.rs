@@ -136,7 +136,7 @@ impl WaitInvariants {
             .resource(resource)
             .waiting
             .insert(task, WaitingTask { client, since });
-        self.sim.note(format_args!(
+        self.sim.log(format_args!(
             "client {client}: task {task} waits for {resource}"
         ));
         task
@@ -151,7 +151,7 @@ impl WaitInvariants {
             return;
         };
         self.sim
-            .note(format_args!("client {client}: task {task} gives up"));
+            .log(format_args!("client {client}: task {task} gives up"));
         resource.clients.entry(client).or_default().last_active = now;
     }
 
@@ -162,7 +162,7 @@ impl WaitInvariants {
         let Some(WaitingTask { client, .. }) = resource.waiting.remove(&task) else {
             return;
         };
-        self.sim.note(format_args!(
+        self.sim.log(format_args!(
             "client {client}: task {task} acquired {:?}",
             guard.token()
         ));

@@ -57,7 +57,7 @@ struct WaitRun {
 pub(crate) fn run(recorder: &Recorder, draw: fn(&SimRandom) -> WaitSettings) {
     let sim = recorder.sim().clone();
     let settings = Arc::new(draw(sim.random()));
-    sim.note(format_args!("{settings:?}"));
+    sim.log(format_args!("{settings:?}"));
     let run = WaitRun::new(recorder, settings);
     let alarm = recorder.alarm();
     run.sim.block_on(async {
@@ -121,7 +121,7 @@ impl WaitRun {
                 .node_timeout(settings.node_timeout)
                 .retry(settings.retry)
                 .runtime(client.shared())
-                .random(Arc::new(SimRandom::new(random.number())))
+                .random(Arc::new(SimRandom::new(random.next_u64())))
                 .build()
                 .expect("the settings are valid");
             waiters.push(Waiter {
@@ -180,7 +180,7 @@ impl WaitRun {
                 };
                 let cut = move || {
                     invariants.subscriptions_cut();
-                    cut.iter().for_each(SimLink::end_streams);
+                    cut.iter().for_each(SimLink::close_subscriptions);
                 };
                 at(start, Box::new(cut));
                 continue;
@@ -198,7 +198,7 @@ impl WaitRun {
                 }
                 2 => {
                     let broken = link.clone();
-                    at(start, Box::new(move || link.cut()));
+                    at(start, Box::new(move || link.partition()));
                     self.sim.at(end, move || broken.heal());
                 }
                 _ => {

@@ -111,11 +111,11 @@ fn reliable_network(random: &SimRandom, longest: Duration) -> Network {
 
 fn unreliable_network(random: &SimRandom, longest: Duration, ttl: Duration) -> Network {
     Network {
-        lose_notification: [0.0, 0.3, 1.0][index(random, 3)],
-        end_streams: zero_or_often(random),
-        lose_request: zero_or_often(random) / 2.0,
-        lose_reply: zero_or_often(random) / 2.0,
-        silence: zero_or_often(random),
+        drop_notification: [0.0, 0.3, 1.0][index(random, 3)],
+        close_subscriptions: zero_or_often(random),
+        drop_request: zero_or_often(random) / 2.0,
+        drop_reply: zero_or_often(random) / 2.0,
+        blackhole: zero_or_often(random),
         spikes: zero_or_often(random),
         max_spike: longest.max(ttl / 8),
         ..reliable_network(random, longest)

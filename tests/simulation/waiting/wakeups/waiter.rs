@@ -272,7 +272,7 @@ impl Waiter {
 
     fn saw(&self, event: &'static str) {
         self.sim
-            .note(format_args!("client {}: {event}", self.number));
+            .log(format_args!("client {}: {event}", self.number));
         self.recorder.saw(event);
     }
 }

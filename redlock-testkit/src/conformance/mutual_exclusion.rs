@@ -13,27 +13,27 @@ use redlock_core::{Capability, Fence, LockNode, Operation, Request, Ttl, Vote};
 use tokio::runtime::Handle;
 
 use super::{
-    context::{Context, RuleResult, SLOWEST, ensure, millis, resource, token},
-    fencing::ahead_of_the_clock,
+    context::{Context, RESPONSE_TIMEOUT, RuleResult, ensure, millis, resource, token},
+    fencing::fence_ahead_of_clock,
 };
 use crate::NodeExt;
 
-pub(super) async fn holders_take_turns(context: &Context<'_>) -> RuleResult {
+pub(super) async fn racing_holders_never_overlap(context: &Context<'_>) -> RuleResult {
     let mut nodes = Vec::new();
     for _ in 0..4 {
         nodes.push(context.subject.open().await);
     }
     let mut fences = vec![None];
     if context.node.info().supports(Capability::Fencing) {
-        fences.push(Some(ahead_of_the_clock(context).await?));
+        fences.push(Some(fence_ahead_of_clock(context).await?));
     }
-    let run = |ttl, turns| {
-        let with_fence = |fence: &_| take_turns(context, &nodes, ttl, *fence, turns);
+    let run = |ttl, rounds| {
+        let with_fence = |fence: &_| run_rounds(context, &nodes, ttl, *fence, rounds);
         try_join_all(fences.iter().map(with_fence))
     };
     let start = context.now();
     run(millis(100), 13).await?;
-    // These turns take about a second unless the backend is slow or rounds TTLs up to whole
+    // These rounds take about a second unless the backend is slow or rounds TTLs up to whole
     // seconds. In that case, the short TTL elapses before a second holder could appear, so repeat
     // the check with a longer one.
     if context.now().since(start) > Duration::from_millis(2_500) {
@@ -42,17 +42,17 @@ pub(super) async fn holders_take_turns(context: &Context<'_>) -> RuleResult {
     Ok(())
 }
 
-/// In each turn, all nodes but the last holder race for the lock. Every third holder crashes.
+/// In each round, all nodes but the last holder race for the lock. Every third holder crashes.
 ///
 /// A client counts as the holder from when it receives its response until, at the latest, one TTL
 /// after it sent the request. Delays can therefore hide an overlap but never cause a false
 /// positive.
-async fn take_turns(
+async fn run_rounds(
     context: &Context<'_>,
     nodes: &[Arc<dyn LockNode>],
     ttl: Ttl,
     mut fence: Option<Fence>,
-    turns: u32,
+    rounds: u32,
 ) -> RuleResult {
     let name = resource(format!(
         "{} ms, fenced: {}",
@@ -64,12 +64,12 @@ async fn take_turns(
     let mut held_until = context.now();
     let mut last_holder = None;
     let mut last_counter = None;
-    for turn in 1..=turns {
-        let token_of = |number: usize| token(format!("turn {turn}, node {number}"));
-        let racers = (0..nodes.len()).filter(|number| Some(*number) != last_holder);
+    for round in 1..=rounds {
+        let token_for = |index: usize| token(format!("round {round}, node {index}"));
+        let racers = (0..nodes.len()).filter(|index| Some(*index) != last_holder);
         let acquire = Operation::Acquire { ttl, fence };
         let requests: Vec<_> = racers
-            .map(|number| (number, Request::new(&name, token_of(number), acquire)))
+            .map(|index| (index, Request::new(&name, token_for(index), acquire)))
             .collect();
 
         let start = context.now();
@@ -81,34 +81,34 @@ async fn take_turns(
             }
             let waited = sent.since(start);
             ensure!(
-                waited < ttl.get() + SLOWEST,
+                waited < ttl.get() + RESPONSE_TIMEOUT,
                 "the lock {name:?} was still refused after {waited:?}."
             );
             context.sleep(waited.max(ttl.get()) / 10).await;
         };
 
-        for &(number, counter) in &winners {
-            let left = held_until.since(context.now());
+        for &(index, counter) in &winners {
+            let remaining = held_until.since(context.now());
             ensure!(
-                left.is_zero(),
-                "the lock {name:?} was granted while another holder had {left:?} left."
+                remaining.is_zero(),
+                "the lock {name:?} was granted while another holder had {remaining:?} left."
             );
             ensure!(
                 fence.is_none() || counter > last_counter,
                 "the counter went from {last_counter:?} to {counter:?} for the next holder."
             );
             held_until = sent.after(validity);
-            last_holder = Some(number);
+            last_holder = Some(index);
             last_counter = counter;
         }
         // Stop sending a lower bound, so that the server has to remember the counter itself.
         fence = fence.and(Some(Fence::default()));
 
-        let crashes = turn % 3 == 0;
+        let crashes = round % 3 == 0;
         if !crashes {
             context.sleep(ttl.get() / 3).await;
-            for (number, _) in winners {
-                nodes[number].release(&name, &token_of(number)).await?;
+            for (index, _) in winners {
+                nodes[index].release(&name, &token_for(index)).await?;
             }
             held_until = context.now();
         }
@@ -122,14 +122,14 @@ async fn race(
     nodes: &[Arc<dyn LockNode>],
     requests: &[(usize, Request)],
 ) -> RuleResult<Vec<(usize, Option<Fence>)>> {
-    let calls = requests.iter().map(|(number, request)| {
-        let call = async move { (*number, nodes[*number].call(request).await) };
+    let calls = requests.iter().map(|(index, request)| {
+        let call = async move { (*index, nodes[*index].call(request).await) };
         call.boxed()
     });
     let mut winners = Vec::new();
-    for (number, reply) in join_on_threads(calls.collect()).await {
+    for (index, reply) in join_on_threads(calls.collect()).await {
         if let Vote::Granted { counter, .. } = reply?.vote {
-            winners.push((number, counter));
+            winners.push((index, counter));
         }
     }
     winners.sort_by_key(|(_, counter)| *counter);
@@ -151,7 +151,7 @@ where
         let start = Barrier::new(futures.len());
         let waker = context.waker();
         let poll = |mut future: F| {
-            let _inside = runtime.as_ref().map(Handle::enter);
+            let _guard = runtime.as_ref().map(Handle::enter);
             start.wait();
             let state = future.poll_unpin(&mut task::Context::from_waker(waker));
             (future, state)

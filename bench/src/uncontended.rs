@@ -34,7 +34,7 @@ pub(crate) struct Selection {
 
 pub(crate) fn measure(
     selection: &Selection,
-    other: Option<PathBuf>,
+    baseline: Option<PathBuf>,
     settings: &Settings,
 ) -> Result<Report, Failure> {
     let kinds = match selection.clients.as_slice() {
@@ -53,10 +53,10 @@ pub(crate) fn measure(
     for servers in &servers {
         for &kind in &kinds {
             cases.push(Case::start(kind, None, servers, settings.threads)?);
-            if other.is_some() && kind.is_redlocks_on_servers() {
+            if baseline.is_some() && kind.is_redlocks_on_servers() {
                 cases.push(Case::start(
                     kind,
-                    other.as_deref(),
+                    baseline.as_deref(),
                     servers,
                     settings.threads,
                 )?);

@@ -27,8 +27,8 @@ struct Server(Arc<ServerState>);
 struct ServerState {
     health: watch::Sender<Health>,
     table: Mutex<Table>,
-    logins: AtomicUsize,
-    broken_logins: AtomicUsize,
+    handshakes: AtomicUsize,
+    aborted_handshakes: AtomicUsize,
     closed: AtomicUsize,
     /// The server keeps a connection for each of them.
     hanging_writes: AtomicUsize,
@@ -37,7 +37,7 @@ struct ServerState {
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Health {
     #[default]
-    Working,
+    Healthy,
     Down,
     Frozen,
     /// The server responds, but commits hang.
@@ -79,17 +79,17 @@ impl RecordStore for Address {
 
     async fn connect(&self) -> Result<Box<dyn RecordConnection>> {
         let server = locked(&self.0).clone();
-        server.logins.fetch_add(1, SeqCst);
-        let login = scopeguard::guard(server, |server| {
-            server.broken_logins.fetch_add(1, SeqCst);
+        server.handshakes.fetch_add(1, SeqCst);
+        let handshake = scopeguard::guard(server, |server| {
+            server.aborted_handshakes.fetch_add(1, SeqCst);
         });
-        match login.receive().await {
+        match handshake.receive().await {
             Ok(Health::UntrustedCertificate) => {
                 Err(NodeError::new("store", FailureKind::Misconfigured))
             }
-            answer => {
-                let server = ScopeGuard::into_inner(login);
-                answer.map(|_| Box::new(server) as _)
+            result => {
+                let server = ScopeGuard::into_inner(handshake);
+                result.map(|_| Box::new(server) as _)
             }
         }
     }
@@ -143,12 +143,12 @@ struct Process {
 }
 
 impl Process {
-    fn on(health: Health) -> Self {
+    fn new(health: Health) -> Self {
         let server = Server::default();
         server.set(health);
         let address = Address(Arc::new(Mutex::new(server.clone())));
         Self {
-            pool: Pool::new(Arc::new(address.clone()), Risks::Accept),
+            pool: Pool::new(Arc::new(address.clone()), RiskPolicy::Accept),
             address,
             server,
             names: AtomicUsize::new(0),
@@ -164,11 +164,11 @@ impl Process {
         Session::new("store", &mut connection).call(&request).await
     }
 
-    /// Keeps the node busy for `time` with sweeps and more callers than it has connections.
-    async fn work_for(&self, time: Duration) {
-        let end = Instant::now() + time;
+    /// Keeps the node busy for `duration` with sweeps and more callers than it has connections.
+    async fn run_load_for(&self, duration: Duration) {
+        let deadline = Instant::now() + duration;
         let caller = async |number| {
-            while Instant::now() < end {
+            while Instant::now() < deadline {
                 match number {
                     0 => drop(self.pool.get().await.sweep(1).await),
                     _ => drop(self.lock().await),
@@ -180,7 +180,7 @@ impl Process {
     }
 
     /// The time until the next lock is granted.
-    async fn recovery(&self) -> Duration {
+    async fn recovery_time(&self) -> Duration {
         let start = Instant::now();
         let lock = async {
             while self.lock().await.is_err() {
@@ -193,66 +193,66 @@ impl Process {
 }
 
 #[tokio::test(start_paused = true)]
-async fn logins_that_count_against_the_host_become_rare() {
-    let process = Process::on(Health::UntrustedCertificate);
-    process.work_for(30 * SECOND).await;
+async fn errors_that_count_toward_host_block_back_off() {
+    let process = Process::new(Health::UntrustedCertificate);
+    process.run_load_for(30 * SECOND).await;
     // Every connection tries once, followed by single retries after 1 s, 5 s and 21 s.
-    assert_eq!(process.server.logins.load(SeqCst), 4 + 3);
+    assert_eq!(process.server.handshakes.load(SeqCst), 4 + 3);
     // After 85 s and 341 s, and then every five minutes.
-    process.work_for(1770 * SECOND).await;
-    assert_eq!(process.server.logins.load(SeqCst), 4 + 3 + 2 + 4);
+    process.run_load_for(1770 * SECOND).await;
+    assert_eq!(process.server.handshakes.load(SeqCst), 4 + 3 + 2 + 4);
     let error = process.lock().await.unwrap_err();
     assert!(!error.kind().is_permanent(), "{error}");
     let text = "waiting up to 5 minutes to reconnect after this error: store cannot be used";
     assert!(error.to_string().contains(text), "{error}");
 
-    process.server.set(Health::Working);
-    assert!(process.recovery().await <= 300 * SECOND);
+    process.server.set(Health::Healthy);
+    assert!(process.recovery_time().await <= 300 * SECOND);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bad_login_during_a_restart_does_not_delay_the_recovery() {
-    let process = Process::on(Health::UntrustedCertificate);
-    process.work_for(SECOND / 2).await;
+async fn failed_handshake_during_restart_does_not_delay_recovery() {
+    let process = Process::new(Health::UntrustedCertificate);
+    process.run_load_for(SECOND / 2).await;
     process.server.set(Health::Down);
-    process.work_for(30 * SECOND).await;
-    process.server.set(Health::Working);
-    assert!(process.recovery().await < SECOND / 2);
+    process.run_load_for(30 * SECOND).await;
+    process.server.set(Health::Healthy);
+    assert!(process.recovery_time().await < SECOND / 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_login_to_a_frozen_server_is_broken_off() {
-    let process = Process::on(Health::Frozen);
-    process.work_for(30 * SECOND).await;
-    let logins = process.server.logins.load(SeqCst);
-    assert!(logins <= 4 + 30 / 5, "{logins}");
+async fn handshakes_with_frozen_server_are_not_aborted() {
+    let process = Process::new(Health::Frozen);
+    process.run_load_for(30 * SECOND).await;
+    let handshakes = process.server.handshakes.load(SeqCst);
+    assert!(handshakes <= 4 + 30 / 5, "{handshakes}");
 
-    process.server.set(Health::Working);
-    assert!(process.recovery().await < SECOND / 2);
-    assert_eq!(process.server.broken_logins.load(SeqCst), 0);
-    assert_eq!(process.server.closed.load(SeqCst), logins);
+    process.server.set(Health::Healthy);
+    assert!(process.recovery_time().await < SECOND / 2);
+    assert_eq!(process.server.aborted_handshakes.load(SeqCst), 0);
+    assert_eq!(process.server.closed.load(SeqCst), handshakes);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_server_at_a_new_address_is_found_within_ten_seconds() {
-    let process = Process::on(Health::Frozen);
+    let process = Process::new(Health::Frozen);
     let failover = async {
         sleep(1001 * SECOND).await;
         *locked(&process.address.0) = Server::default();
-        process.recovery().await
+        process.recovery_time().await
     };
-    let ((), recovery) = tokio::join!(process.work_for(1020 * SECOND), failover);
+    let ((), recovery) = tokio::join!(process.run_load_for(1020 * SECOND), failover);
     assert!(recovery < 10 * SECOND, "{recovery:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn few_writes_start_while_commits_hang() {
-    let process = Process::on(Health::DiskFull);
-    process.work_for(60 * SECOND).await;
+    let process = Process::new(Health::DiskFull);
+    process.run_load_for(60 * SECOND).await;
     let after_a_minute = process.server.hanging_writes.load(SeqCst);
     // Up to seven start before the fourth timeout, and then one after 5 s, 10 s, 20 s and 40 s.
     assert!(after_a_minute <= 7 + 4, "{after_a_minute}");
-    process.work_for(600 * SECOND).await;
+    process.run_load_for(600 * SECOND).await;
     let later = process.server.hanging_writes.load(SeqCst) - after_a_minute;
     assert_eq!(later, 10, "one each minute");
 
@@ -262,14 +262,14 @@ async fn few_writes_start_while_commits_hang() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn locks_work_on_a_new_primary_although_the_old_one_never_answers_its_commits() {
+async fn locks_work_on_new_primary_while_commits_hang_on_old_one() {
     // Fail over at every point during the longest backoff.
     for seconds in (200..260).step_by(7) {
-        let process = Process::on(Health::DiskFull);
-        process.work_for(seconds * SECOND).await;
-        // The old primary keeps its connections, and still answers reads.
+        let process = Process::new(Health::DiskFull);
+        process.run_load_for(seconds * SECOND).await;
+        // The old primary keeps its connections, and still serves reads.
         *locked(&process.address.0) = Server::default();
-        let recovery = process.recovery().await;
+        let recovery = process.recovery_time().await;
         assert!(recovery <= 60 * SECOND, "{seconds}: {recovery:?}");
         for result in join_all((0..8).map(|_| process.lock())).await {
             result.unwrap();
@@ -280,37 +280,37 @@ async fn locks_work_on_a_new_primary_although_the_old_one_never_answers_its_comm
 #[tokio::test(start_paused = true)]
 async fn a_stall_in_the_middle_of_all_swaps_does_not_delay_the_recovery() {
     for stall in [4, 6, 12, 30] {
-        let process = Process::on(Health::Working);
+        let process = Process::new(Health::Healthy);
         let stall = async {
-            // The reads have been answered by then.
+            // The reads have completed by then.
             sleep(ROUND_TRIP + ROUND_TRIP / 2).await;
             process.server.set(Health::Frozen);
             sleep(stall * SECOND).await;
-            process.server.set(Health::Working);
+            process.server.set(Health::Healthy);
         };
         tokio::join!(join_all((0..4).map(|_| process.lock())), stall);
-        assert!(process.recovery().await < SECOND / 2);
+        assert!(process.recovery_time().await < SECOND / 2);
     }
 }
 
 /// A semi-synchronous replica that hangs stops all commits for ten seconds.
 #[tokio::test(start_paused = true)]
 async fn commits_that_hang_for_twelve_seconds_do_not_delay_the_recovery() {
-    let process = Process::on(Health::DiskFull);
+    let process = Process::new(Health::DiskFull);
     let repair = async {
         sleep(12 * SECOND).await;
-        process.server.set(Health::Working);
-        process.recovery().await
+        process.server.set(Health::Healthy);
+        process.recovery_time().await
     };
-    let ((), recovery) = tokio::join!(process.work_for(20 * SECOND), repair);
+    let ((), recovery) = tokio::join!(process.run_load_for(20 * SECOND), repair);
     assert!(recovery < SECOND / 2, "{recovery:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pause_that_has_ended_long_ago_rejects_no_request() {
-    let process = Process::on(Health::DiskFull);
-    process.work_for(30 * SECOND).await;
-    process.server.set(Health::Working);
+async fn stale_backoff_rejects_no_requests() {
+    let process = Process::new(Health::DiskFull);
+    process.run_load_for(30 * SECOND).await;
+    process.server.set(Health::Healthy);
     sleep(120 * SECOND).await;
     for result in join_all((0..8).map(|_| process.lock())).await {
         result.unwrap();
@@ -318,12 +318,12 @@ async fn a_pause_that_has_ended_long_ago_rejects_no_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_swap_that_loses_a_race_does_not_use_up_the_turn_after_a_pause() {
-    let process = Process::on(Health::DiskFull);
+async fn swap_conflict_does_not_consume_the_attempt_after_backoff() {
+    let process = Process::new(Health::DiskFull);
     join_all((0..4).map(|_| process.lock())).await;
     process.server.set(Health::Contended);
     process.lock().await.unwrap_err();
-    process.server.set(Health::Working);
+    process.server.set(Health::Healthy);
     process.lock().await.unwrap();
 }
 
