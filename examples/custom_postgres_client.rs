@@ -14,7 +14,7 @@ use redlocks::{
     node::{FailureKind, async_trait},
     postgres::{
         PostgresConfig, PostgresNode,
-        client::{ClientError, Connection, Connector, within},
+        client::{ClientError, Connection, Connector, with_timeout},
     },
 };
 
@@ -56,7 +56,9 @@ impl Connector for Deadpool {
                 .map_err(client_error)?;
             Ok(Object::take(client))
         };
-        Ok(Box::new(DetachedClient(within(timeout, connect).await?)))
+        Ok(Box::new(DetachedClient(
+            with_timeout(timeout, connect).await?,
+        )))
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) fn measure(
     run_rounds(&mut cases, rounds, FreeLockCase::measure)?;
 
     let title = format!("{title}: medians (and quartiles) of all rounds");
-    let rate = format!("pairs/s, {tasks} tasks");
+    let rate = format!("cycles/s, {tasks} tasks");
     let columns = [
         "",
         "latency in µs, one task",

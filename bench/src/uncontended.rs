@@ -110,7 +110,7 @@ fn load(tasks: usize) -> Load {
 
 fn name(case: &Case<'_>) -> String {
     let other = if case.other.is_some() {
-        ", other build"
+        ", baseline"
     } else {
         ""
     };
@@ -156,7 +156,7 @@ fn overview(selection: &Selection, cases: &[Case<'_>]) -> Table {
         if tasks == 1 {
             columns.push("latency".to_owned());
         } else {
-            columns.push(format!("pairs/s, {tasks} tasks"));
+            columns.push(format!("cycles/s, {tasks} tasks"));
             columns.push(format!("client CPU, {tasks} tasks"));
         }
     }
@@ -196,7 +196,7 @@ fn details(tasks: usize, cases: &[Case<'_>]) -> Table {
         "latency",
         "×",
         "p99",
-        "pairs/s",
+        "cycles/s",
         "×",
         "client CPU for a pair",
         "×",

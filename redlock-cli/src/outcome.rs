@@ -193,7 +193,7 @@ pub(crate) fn responses_to_json(report: &Report) -> Value {
             }
             Ok(NodeResponse::Vote(_)) => "not_held",
             Ok(NodeResponse::Failed(_)) | Err(_) => "failed",
-            Ok(NodeResponse::Pending) => "no_answer_yet",
+            Ok(NodeResponse::Pending) => "pending",
             Ok(NodeResponse::NotAsked) => "not_asked",
         };
         let error = node.error().map(ToString::to_string);

@@ -8,7 +8,7 @@ use std::{
 };
 
 use redlocks::{
-    admin::{Holder, KeyState, ListedLock, Part, Rounded, Status},
+    admin::{Holder, HumanDuration, KeyState, ListedLock, Part, Status},
     node::Resource,
     settings::Quorum,
 };
@@ -243,8 +243,9 @@ impl LockSummary {
     /// Returns the cells for [`HEADERS`](Self::HEADERS), describing the oldest holder.
     pub(crate) fn cells(&self, quorum: Quorum) -> [String; 6] {
         let oldest = self.holds.first();
-        let rounded =
-            |duration: Option<Duration>| duration.map(|duration| Rounded(duration).to_string());
+        let rounded = |duration: Option<Duration>| {
+            duration.map(|duration| HumanDuration(duration).to_string())
+        };
         [
             // A name may contain line breaks and escape sequences.
             Some(self.name.as_str().escape_debug().to_string()),
@@ -306,7 +307,7 @@ impl LockSummary {
         let run = self.last_run.as_ref()?;
         let ago = run
             .held_for()
-            .map(|elapsed| format!(" {} ago", Rounded(elapsed)));
+            .map(|elapsed| format!(" {} ago", HumanDuration(elapsed)));
         let host = mark_host(run).map(|host| format!(" on {host}"));
         Some(format!(
             "last run succeeded{}{}",

@@ -3,7 +3,7 @@
 use futures::{TryStreamExt, future::try_join_all};
 use redlocks::{
     Redlock,
-    admin::{self, Holder, KeyState, ListedLock, LockState, Part, Rounded, Status},
+    admin::{self, Holder, HumanDuration, KeyState, ListedLock, LockState, Part, Status},
     node::{Resource, Token},
 };
 use serde_json::{Value, json};
@@ -94,7 +94,7 @@ async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, O
         return Err(failed(error.clone()));
     }
     let run = match mark.holder().and_then(Holder::held_for) {
-        Some(elapsed) => format!("the run that completed {} ago", Rounded(elapsed)),
+        Some(elapsed) => format!("the run that completed {} ago", HumanDuration(elapsed)),
         None => "the last run".to_owned(),
     };
     let text = format!("reset {name:?}: cleared {run}, so the job can run again");

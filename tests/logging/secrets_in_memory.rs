@@ -151,7 +151,7 @@ async fn errors_of_failing_nodes_show_no_token() {
         let redlock = setup.redlock();
         let guard = redlock.lock("held").await.unwrap();
         for node in &setup.nodes[..2] {
-            node.rule(move |_, _| fault);
+            node.set_rule(move |_, _| fault);
         }
 
         let unavailable = redlock.lock("r").try_acquire().await;

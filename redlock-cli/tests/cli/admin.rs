@@ -355,7 +355,7 @@ fn a_foreign_key_on_several_nodes_counts_once() {
             .cmd::<()>(&["SET", "session", "x", "EX", "3600"])
             .unwrap();
     }
-    assert_eq!(cli.run(&["list", "--json"]).json("left_out"), 1);
+    assert_eq!(cli.run(&["list", "--json"]).json("omitted"), 1);
 }
 
 #[test]

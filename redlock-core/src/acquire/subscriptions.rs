@@ -31,7 +31,7 @@ pub(crate) struct Subscriptions {
     pub(super) ticket_id: Option<u32>,
     /// When the last subscription or notification arrived, which may have started a throttle
     /// interval.
-    pub(super) heard_at: Moment,
+    pub(super) last_notified_at: Moment,
     nodes: Arc<Nodes>,
 }
 
@@ -63,7 +63,7 @@ impl Subscriptions {
             pending,
             required: nodes.quorum.blocking_minority(),
             ticket_id,
-            heard_at: Moment::ORIGIN,
+            last_notified_at: Moment::ORIGIN,
             nodes: Arc::clone(nodes),
         }
     }
@@ -97,7 +97,7 @@ impl Subscriptions {
         if let SubscriptionEvent::Connected
         | SubscriptionEvent::Notification(Notification { next: Some(_) }) = event
         {
-            self.heard_at = self.nodes.now();
+            self.last_notified_at = self.nodes.now();
         }
         match event {
             SubscriptionEvent::Connected => self.connected.insert(node),

@@ -112,7 +112,7 @@ impl StoredTicket {
 
     fn remove_from(self: &Arc<Self>, targets: NodeSet) {
         for index in targets.iter() {
-            self.nodes.background.run(Arc::clone(self).remove(index));
+            self.nodes.background.spawn(Arc::clone(self).remove(index));
         }
     }
 

@@ -3,7 +3,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use crate::{
     node::NodeError,
     rules::LockState,
-    types::{Holder, KeyState, Resource, Rounded, Token},
+    types::{Holder, HumanDuration, KeyState, Resource, Token},
 };
 
 /// A snapshot of a lock's state, including each node's response.
@@ -124,7 +124,11 @@ impl fmt::Display for Status {
                 };
                 write!(f, " on {} of {nodes} nodes", self.count(by_holder))?;
                 if let Some(remaining) = remaining {
-                    write!(f, ", and expires in {} unless renewed", Rounded(*remaining))?;
+                    write!(
+                        f,
+                        ", and expires in {} unless renewed",
+                        HumanDuration(*remaining)
+                    )?;
                 }
             }
             LockState::Reserved => write!(f, "{resource:?} is reserved for the next waiter")?,

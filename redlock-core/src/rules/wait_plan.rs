@@ -33,7 +33,7 @@ pub struct WaitContext {
     /// When the failed attempt began.
     pub attempted_at: Moment,
     /// When the waiter last subscribed or received a notification containing a ticket.
-    pub heard_at: Moment,
+    pub last_notified_at: Moment,
     /// When the next attempt is due according to the retry policy.
     pub poll_at: Moment,
     /// Whether the waiter is subscribed on at least a
@@ -70,7 +70,7 @@ impl WaitPlan {
         let WaitContext {
             now,
             attempted_at,
-            heard_at,
+            last_notified_at,
             poll_at,
             round_trip,
             split_votes,
@@ -84,9 +84,10 @@ impl WaitPlan {
         let (earliest, retry_at) = match BlockedBy::from_responses(responses) {
             BlockedBy::Holder(holder) if context.subscribed && holder.notifies_waiters() => {
                 // During a throttle interval, the lock can pass to a dead waiter unnoticed.
-                let is_throttled = attempted_at < heard_at.after(Notification::THROTTLE_INTERVAL);
+                let is_throttled =
+                    attempted_at < last_notified_at.after(Notification::THROTTLE_INTERVAL);
                 let check_at = if is_throttled {
-                    heard_at.after(NOTIFICATION_TIMEOUT)
+                    last_notified_at.after(NOTIFICATION_TIMEOUT)
                 } else {
                     check_at
                 };
@@ -199,21 +200,22 @@ impl BlockedBy {
     /// This happens with an even number of nodes, where half of them are enough to refuse an
     /// attempt but don't form a majority.
     #[must_use]
-    pub fn could_still_change(responses: &Responses) -> bool {
-        Self::could_win(responses, responses.pending())
+    pub fn pending_may_reveal_holder(responses: &Responses) -> bool {
+        Self::can_reach_majority(responses, responses.pending())
     }
 
     /// Returns `true` if, despite an apparent split vote, a client could hold the lock via keys on
     /// nodes that failed or haven't responded.
     pub(crate) fn could_be_held(responses: &Responses) -> bool {
-        Self::could_win(responses, responses.pending().union(responses.failed()))
+        Self::can_reach_majority(responses, responses.pending().union(responses.failed()))
     }
 
-    fn could_win(responses: &Responses, unknown: NodeSet) -> bool {
+    fn can_reach_majority(responses: &Responses, unknown: NodeSet) -> bool {
         let majority = responses.quorum().majority();
-        let could_win = |holder| votes(responses, holder).saturating_add(unknown.len()) >= majority;
+        let can_reach_majority =
+            |holder| votes(responses, holder).saturating_add(unknown.len()) >= majority;
         Self::from_responses(responses) == Self::SplitVote
-            && holders(responses).flatten().any(could_win)
+            && holders(responses).flatten().any(can_reach_majority)
     }
 
     /// Returns `true` if the lock is held by a client that may not notify waiters when it releases.

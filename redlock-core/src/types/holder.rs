@@ -68,7 +68,7 @@ impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name().unwrap_or("an unnamed client"))?;
         match self.held_for {
-            Some(held_for) => write!(f, " for {}", Rounded(held_for)),
+            Some(held_for) => write!(f, " for {}", HumanDuration(held_for)),
             None => Ok(()),
         }
     }
@@ -78,9 +78,9 @@ impl fmt::Display for Holder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 // Public only for the CLI.
 #[doc(hidden)]
-pub struct Rounded(pub Duration);
+pub struct HumanDuration(pub Duration);
 
-impl fmt::Display for Rounded {
+impl fmt::Display for HumanDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = self.0.as_secs();
         let tenths = self.0.subsec_millis() / 100;
@@ -135,7 +135,10 @@ mod tests {
             (7_200_000_000, "2 hours"),
             (172_800_000_000, "2 days"),
         ] {
-            assert_eq!(Rounded(Duration::from_micros(micros)).to_string(), expected);
+            assert_eq!(
+                HumanDuration(Duration::from_micros(micros)).to_string(),
+                expected
+            );
         }
     }
 }

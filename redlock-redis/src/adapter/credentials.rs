@@ -59,11 +59,11 @@ impl<C: 'static> Connector<C> for RotatingCredentials<C> {
         self.record(self.connector.connect(timeout).await)
     }
 
-    async fn subscriber(
+    async fn open_subscriber(
         &self,
         timeout: Duration,
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
-        self.record(self.connector.subscriber(timeout).await)
+        self.record(self.connector.open_subscriber(timeout).await)
     }
 
     fn can_subscribe(&self) -> bool {

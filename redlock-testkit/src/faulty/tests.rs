@@ -100,7 +100,7 @@ fn refusals_and_errors_do_not_reach_the_node() {
         kind: FailureKind::Rejected,
         delivery: Delivery::Refused,
     };
-    fixture.node.rule(move |kind, resource| {
+    fixture.node.set_rule(move |kind, resource| {
         assert_eq!((kind, resource.as_str()), (RequestKind::Acquire, "r"));
         fail
     });

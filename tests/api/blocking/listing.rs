@@ -146,7 +146,7 @@ fn a_reset_reports_each_lock_that_a_node_lists_and_does_not_delete() {
                 Fault::None
             }
         };
-        setup.nodes[1].rule(move |kind, _| fault(kind));
+        setup.nodes[1].set_rule(move |kind, _| fault(kind));
         for node in delayed {
             setup.nodes[*node].script(RequestKind::List, [Fault::DelayRequest(LONG)]);
         }

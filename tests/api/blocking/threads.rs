@@ -306,7 +306,7 @@ fn with_one_slow_release(delay: Duration) -> (Nodes, Redlock) {
     let runtime: Arc<dyn Runtime> = Arc::new(TokioRuntime::new());
     let node = |node: &MemoryNode| FaultyNode::with_runtime(node.clone(), Arc::clone(&runtime));
     let faulty: Vec<_> = nodes.all().map(node).collect();
-    faulty[2].rule(move |operation, _| match operation {
+    faulty[2].set_rule(move |operation, _| match operation {
         RequestKind::Release => Fault::DelayRequest(delay),
         _ => Fault::None,
     });

@@ -183,7 +183,7 @@ async fn queued_tries_fail_with_the_timeout_of_a_running_one() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for node in &nodes.0 {
-        node.rule(|_, _| Fault::Hang);
+        node.set_rule(|_, _| Fault::Hang);
     }
     let start = Instant::now();
     let (earlier, later) = futures::join!(burst(&redlock, "earlier"), async {
@@ -201,7 +201,7 @@ async fn a_try_after_a_blocked_runtime_does_not_fail_with_an_earlier_timeout() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for node in &nodes.0 {
-        node.rule(|_, _| Fault::Hang);
+        node.set_rule(|_, _| Fault::Hang);
     }
     let mut earlier = pin!(burst(&redlock, "earlier"));
     assert!(futures::poll!(&mut earlier).is_pending());

@@ -45,7 +45,7 @@ async fn cancel_everywhere<T, F: Future<Output = T>>(
 async fn slow_nodes() -> (Nodes, redlocks::Redlock) {
     let nodes = Nodes::new(3);
     for (node, delay) in [(0, 3 * MS), (1, 5 * MS), (2, 9 * MS)] {
-        nodes.0[node].rule(move |operation, _| match operation {
+        nodes.0[node].set_rule(move |operation, _| match operation {
             RequestKind::Acquire => Fault::DelayReply(delay),
             _ => Fault::DelayRequest(delay),
         });

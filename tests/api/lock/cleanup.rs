@@ -120,7 +120,7 @@ async fn the_clean_up_after_a_late_grant_lasts_as_long_as_its_key() {
     nodes.memory(2).hang();
     redlock.lock("r").await.unwrap().release().await;
     sleep(1990 * MS).await;
-    nodes.0[2].rule(|_, _| Fault::DropRequest);
+    nodes.0[2].set_rule(|_, _| Fault::DropRequest);
     nodes.memory(2).resume();
     sleep(500 * MS).await;
     assert_eq!(
@@ -128,7 +128,7 @@ async fn the_clean_up_after_a_late_grant_lasts_as_long_as_its_key() {
         1,
         "the node has granted the lock, and lost each release"
     );
-    nodes.0[2].rule(|_, _| Fault::None);
+    nodes.0[2].set_rule(|_, _| Fault::None);
     sleep(400 * MS).await;
     assert_eq!(
         nodes.count_keys(),
@@ -198,7 +198,7 @@ async fn flush_ends_at_its_limit_while_a_node_hangs() {
     let nodes = Nodes::new(3);
     let redlock = nodes.builder().build().unwrap();
     let guard = redlock.lock("r").await.unwrap();
-    nodes.0[2].rule(|_, _| Fault::Hang);
+    nodes.0[2].set_rule(|_, _| Fault::Hang);
     drop(guard);
     let start = Instant::now();
 
@@ -211,7 +211,7 @@ async fn flush_ends_at_its_limit_while_a_node_hangs() {
 async fn flush_does_not_wait_for_later_locks() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    nodes.0[2].rule(|operation, _| match operation {
+    nodes.0[2].set_rule(|operation, _| match operation {
         RequestKind::Acquire => Fault::DelayReply(30 * MS),
         _ => Fault::None,
     });
@@ -364,7 +364,7 @@ async fn drop_at_once(count: usize) {
         );
     }
     for node in 0..3 {
-        nodes.0[node].rule(|_, _| Fault::DelayRequest(200 * MS));
+        nodes.0[node].set_rule(|_, _| Fault::DelayRequest(200 * MS));
     }
     drop(guards);
     nodes.assert_clean(&redlock).await;

@@ -170,7 +170,7 @@ async fn a_lease_extended_by_less_is_released_until_its_first_end() {
             until,
             "an extension never shortens a lock"
         );
-        nodes.0[2].rule(|operation, _| match operation {
+        nodes.0[2].set_rule(|operation, _| match operation {
             RequestKind::Release => Fault::DropRequest,
             _ => Fault::None,
         });

@@ -164,7 +164,7 @@ async fn a_client_that_acquires_in_a_loop_lets_other_clients_go_first() {
 async fn with_two_nodes_an_attempt_waits_for_both_to_find_the_holder() {
     let nodes = Nodes::new(2);
     for (node, delay) in nodes.0.iter().zip([4 * MS, 5 * MS]) {
-        node.rule(move |_, _| Fault::DelayReply(delay));
+        node.set_rule(move |_, _| Fault::DelayReply(delay));
     }
     let here = nodes.redlock();
     let there = nodes.redlock();

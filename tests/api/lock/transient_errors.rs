@@ -62,5 +62,5 @@ async fn an_invalid_name_and_a_lost_lock_are_not_transient() {
 
 fn fail(nodes: &Nodes, node: usize, kind: FailureKind) {
     let delivery = Delivery::NotSent;
-    nodes.0[node].rule(move |_, _| Fault::Fail { kind, delivery });
+    nodes.0[node].set_rule(move |_, _| Fault::Fail { kind, delivery });
 }

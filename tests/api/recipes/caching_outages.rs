@@ -44,7 +44,7 @@ async fn a_cache_outage_is_an_error() {
 async fn a_cache_outage_while_the_lock_is_held_releases_it() {
     let setup = Setup::new();
     for node in &setup.nodes.0 {
-        node.rule(|_, _| Fault::DelayRequest(10 * MS));
+        node.set_rule(|_, _| Fault::DelayRequest(10 * MS));
     }
     let (got, ()) = tokio::join!(setup.get(setup.request()), async {
         sleep(3 * MS).await;

@@ -25,7 +25,7 @@ fn refusing_logins_for(time: Duration) -> Nodes {
         kind: FailureKind::Misconfigured,
         delivery: Delivery::NotSent,
     };
-    nodes.0[0].rule(move |_, _| {
+    nodes.0[0].set_rule(move |_, _| {
         if Instant::now() < end {
             refusal
         } else {
@@ -38,7 +38,7 @@ fn refusing_logins_for(time: Duration) -> Nodes {
 #[tokio::test(start_paused = true)]
 async fn resign_waits_for_the_release_and_the_follower_leads_at_once() {
     let nodes = Nodes::new(1);
-    nodes.0[0].rule(|_, _| Fault::DelayRequest(10 * MS));
+    nodes.0[0].set_rule(|_, _| Fault::DelayRequest(10 * MS));
     let first = spawn(&nodes, "first");
     assert!(first.term().is_none());
     let term = first.elected().await.unwrap();
@@ -183,7 +183,7 @@ async fn flush_waits_until_a_dropped_handle_has_released_all_nodes() {
     for age in [7 * MS, 200 * MS] {
         let nodes = Nodes::new(3);
         for (node, delay) in nodes.0.iter().zip([5 * MS, 10 * MS, 30 * MS]) {
-            node.rule(move |_, _| Fault::DelayRequest(delay));
+            node.set_rule(move |_, _| Fault::DelayRequest(delay));
         }
         let redlock = process(&nodes, "a");
         let handles = ["l", "m"].map(|name| redlock.leader(name).spawn());

@@ -230,7 +230,7 @@ impl SimRun {
 fn node(link: SimLink, client: &SimClient, settings: &Settings) -> FaultyNode<SimLink> {
     let node = FaultyNode::with_runtime(link, client.shared());
     if settings.broken == Some(BrokenAssumption::ReleasesAreExecuted) {
-        node.rule(|kind, _| match kind {
+        node.set_rule(|kind, _| match kind {
             RequestKind::Release => Fault::Refuse,
             _ => Fault::None,
         });

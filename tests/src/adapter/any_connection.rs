@@ -82,11 +82,11 @@ impl<C: Connection + Into<AnyConnection>> Connector<AnyConnection> for AnyConnec
         Ok(Opened::with_close_signal(closed, connection.into()))
     }
 
-    async fn subscriber(
+    async fn open_subscriber(
         &self,
         timeout: Duration,
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
-        self.0.subscriber(timeout).await
+        self.0.open_subscriber(timeout).await
     }
 
     fn can_subscribe(&self) -> bool {

@@ -46,7 +46,10 @@ impl Connector<Self> for FakeClient {
         Ok(Opened::new(self.clone()))
     }
 
-    async fn subscriber(&self, _: Duration) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
+    async fn open_subscriber(
+        &self,
+        _: Duration,
+    ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
         let messages = self.messages.clone().into_iter();
         Ok(Opened::new(Box::new(FakeSubscriber {
             channel: String::new(),

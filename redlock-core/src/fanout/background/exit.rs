@@ -13,10 +13,10 @@ use futures::{
     stream::FuturesUnordered,
 };
 
-use super::{BackgroundJobs, LockId};
+use super::{LockId, Shared};
 use crate::{node::Operation, runtime::locked};
 
-impl BackgroundJobs {
+impl Shared {
     /// Releases the locks whose release jobs were dropped when their runtime shut down. Blocks the
     /// thread for at most [`MAX_EXIT_DELAY`] in total.
     pub(super) fn release_abandoned(self: &Arc<Self>) {

@@ -308,7 +308,7 @@ async fn store_mark(nodes: &Arc<Nodes>, mark: &LockId, ttl: Ttl) -> Result<(), E
         }
         if responses.granted().union(responses.refused()).len() >= nodes.quorum.majority() {
             // Let the requests to slower nodes finish in the background.
-            nodes.background.run(calls.drain(deadline, |_, _| None));
+            nodes.background.spawn(calls.drain(deadline, |_, _| None));
             return Ok(());
         }
     }

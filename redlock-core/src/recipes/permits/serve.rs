@@ -65,7 +65,7 @@ async fn take_free_permits(
         // Guessing saves a read when most permits are free, but only preserves ordering among
         // callers whose guards are interchangeable.
         let compatible = next_while(callers, count, |next| next.is_interchangeable_with(first));
-        let mut guesses = Watch::assuming_free(callers, unused().take(compatible.len()));
+        let mut guesses = Watch::assume_free(callers, unused().take(compatible.len()));
         guesses.acquire(compatible, grant).await?;
     }
     if gate == GateState::Unknown || !callers.next_is_before(cutoff) {

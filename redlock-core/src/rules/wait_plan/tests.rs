@@ -17,7 +17,7 @@ fn context() -> WaitContext {
     WaitContext {
         now: at(0),
         attempted_at: at(0).after(Notification::THROTTLE_INTERVAL),
-        heard_at: at(0),
+        last_notified_at: at(0),
         poll_at: at(400),
         subscribed: true,
         ticket: Some(ticket(5)),
@@ -83,7 +83,7 @@ fn a_missing_response_can_reveal_the_holder() {
         (&[a, GRANTED], false),
     ] {
         assert_eq!(
-            BlockedBy::could_still_change(&responses(per_node)),
+            BlockedBy::pending_may_reveal_holder(&responses(per_node)),
             expected,
             "{per_node:?}"
         );
@@ -107,7 +107,7 @@ fn an_attempt_during_a_throttle_interval_is_followed_by_another() {
         let context = WaitContext {
             now: at(1100),
             attempted_at: at(attempted_at),
-            heard_at: at(1000),
+            last_notified_at: at(1000),
             ..context()
         };
         assert_eq!(plan(&[held_by(A, 3000)], context).due(), at(due));
