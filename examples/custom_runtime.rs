@@ -42,7 +42,7 @@ impl ThreadRuntime {
 
 impl Runtime for ThreadRuntime {
     fn now(&self) -> Moment {
-        Moment::at(self.origin.elapsed())
+        Moment::from_duration(self.origin.elapsed())
     }
 
     fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()> {

@@ -47,7 +47,7 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
         "failed",
     ];
     let mut table = Table::new(
-        "A pair on five servers: medians (and quartiles), µs",
+        "A cycle on five servers: medians (and quartiles), µs",
         &columns,
     );
     for of_kind in cases.chunks_exact(sets.len()) {

@@ -59,7 +59,7 @@ struct Settings {
 enum Benchmark {
     /// Acquisition latency against load, for a service with many keys of which a few are popular.
     PerKey(per_key::Options),
-    /// Acquires and releases without contention: latency, pairs per second, processor time and
+    /// Acquires and releases without contention: latency, cycles per second, processor time and
     /// allocations.
     Uncontended {
         #[command(flatten)]

@@ -198,7 +198,7 @@ fn details(tasks: usize, cases: &[Case<'_>]) -> Table {
         "p99",
         "cycles/s",
         "×",
-        "client CPU for a pair",
+        "client CPU per cycle",
         "×",
         "CPU of all servers",
         "failed",

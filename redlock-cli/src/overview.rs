@@ -223,7 +223,7 @@ impl LockSummary {
                 self.holds.push(hold);
             }
         }
-        self.holds.sort_by_key(|hold| hold.holder.since());
+        self.holds.sort_by_key(|hold| hold.holder.acquired_at());
     }
 
     fn add_run(&mut self, marks: Vec<HolderKeys>) {
@@ -233,7 +233,7 @@ impl LockSummary {
             .take()
             .into_iter()
             .chain(runs)
-            .max_by_key(Holder::since);
+            .max_by_key(Holder::acquired_at);
     }
 
     pub(crate) const fn is_held(&self) -> bool {
@@ -254,7 +254,7 @@ impl LockSummary {
                 .map(str::to_owned),
             rounded(oldest.and_then(|hold| hold.holder.held_for())),
             rounded(oldest.and_then(|hold| hold.remaining)),
-            oldest.map(|hold| format!("{}/{}", hold.nodes.len(), quorum.nodes())),
+            oldest.map(|hold| format!("{}/{}", hold.nodes.len(), quorum.node_count())),
             Some(self.state()),
         ]
         .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
@@ -373,7 +373,7 @@ pub(crate) fn holder_to_json(holder: &Holder) -> Value {
 /// Unix time in milliseconds.
 fn acquired_at_ms(holder: &Holder) -> Option<u64> {
     holder
-        .since()?
+        .acquired_at()?
         .duration_since(UNIX_EPOCH)
         .ok()
         .map(as_millis)

@@ -82,7 +82,12 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
 /// would still cause the job to be skipped.
 async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, Outcome> {
     let failed = |error| no_quorum(format!("all nodes must respond to clear a run: {error}"));
-    let age = |mark: &ListedLock| (mark.holder().and_then(Holder::since), mark.remaining());
+    let age = |mark: &ListedLock| {
+        (
+            mark.holder().and_then(Holder::acquired_at),
+            mark.remaining(),
+        )
+    };
     let mut marks = redlock.list(format!("{name}{MARK_SEPARATOR}"))?;
     let mut newest = None;
     while let Some(mark) = marks.try_next().await.map_err(failed)? {

@@ -28,14 +28,14 @@ proptest! {
             now: start,
             quorum,
             timing,
-            max_hold_deadline: start.after(max_hold),
+            max_hold_deadline: start.saturating_add(max_hold),
             attempt: if fenced { attempt.fenced() } else { attempt },
             fenced,
             failure: None,
             lock: None,
         };
         for (event, nanos_later) in events {
-            client.now = client.now.after(Duration::from_nanos(nanos_later));
+            client.now = client.now.saturating_add(Duration::from_nanos(nanos_later));
             client.handle(event)?;
         }
     }
@@ -64,21 +64,21 @@ proptest! {
         };
         let next = schedule.next(now, random);
         let retry = schedule.retry_after_failure(now, random);
-        prop_assert!(retry <= now.after(Duration::from_secs(1)));
+        prop_assert!(retry <= now.saturating_add(Duration::from_secs(1)));
         // Skip this check near the clock's maximum, where time cannot advance any further.
-        if now.since_origin() < Moment::at(Duration::MAX).since_origin() / 2 {
+        if now.since_origin() < Moment::from_duration(Duration::MAX).since_origin() / 2 {
             prop_assert!(next >= now && retry >= now);
             // The builder rejects a node timeout that is not below the validity.
             if node_timeout < validity {
-                prop_assert!(next.after(node_timeout) <= now.after(validity));
+                prop_assert!(next.saturating_add(node_timeout) <= now.saturating_add(validity));
             }
         }
     }
 
     #[test]
     fn the_retries_of_a_release_end(responses in vec(responses(), 200), deadline in any::<u64>()) {
-        let deadline = Moment::at(Duration::from_nanos(deadline));
-        let mut now = deadline.before(Duration::from_secs(30));
+        let deadline = Moment::from_duration(Duration::from_nanos(deadline));
+        let mut now = deadline.saturating_sub(Duration::from_secs(30));
         let mut retry = ReleaseRetry::new(now, deadline);
         let mut repeated = 0;
         for response in responses {
@@ -261,7 +261,7 @@ impl Lock {
             }
             Event::Expire(lead) => {
                 let end = held.end();
-                let has_expired = now.after(lead) >= valid_until;
+                let has_expired = now.saturating_add(lead) >= valid_until;
                 if held.expire(now, lead).is_some() {
                     *has_ended = true;
                     prop_assert!(end.is_none() && has_expired);
@@ -351,5 +351,5 @@ fn durations() -> impl Strategy<Value = Duration> {
 /// Arbitrary moments, biased towards the minimum and the maximum.
 fn moments() -> impl Strategy<Value = Moment> {
     prop_oneof![Just(0), any::<u64>(), Just(u64::MAX)]
-        .prop_map(|nanos| Moment::at(Duration::from_nanos(nanos)))
+        .prop_map(|nanos| Moment::from_duration(Duration::from_nanos(nanos)))
 }

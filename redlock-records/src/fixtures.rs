@@ -59,7 +59,7 @@ impl Table {
     }
 
     pub(crate) fn advance(&mut self, duration: Duration) {
-        self.now = self.now.after(duration);
+        self.now = self.now.saturating_add(duration);
     }
 }
 

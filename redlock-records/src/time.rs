@@ -22,13 +22,13 @@ impl StoreTime {
         self.0
     }
 
-    pub(crate) fn after(self, duration: Duration) -> Self {
+    pub(crate) fn saturating_add(self, duration: Duration) -> Self {
         let micros = duration.as_micros().try_into().unwrap_or(i64::MAX);
         Self::from_micros(self.0.saturating_add(micros))
     }
 
     /// Returns the time elapsed since `earlier`, saturating at zero.
-    pub(crate) fn since(self, earlier: Self) -> Duration {
+    pub(crate) fn duration_since(self, earlier: Self) -> Duration {
         Duration::from_micros((self.0 - earlier.0).try_into().unwrap_or(0))
     }
 }

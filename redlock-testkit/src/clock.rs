@@ -88,7 +88,7 @@ impl SteppableClock {
 
     /// Returns the reading at `now`.
     pub(crate) fn read(&self, now: Moment) -> ServerTime {
-        let elapsed = now.since(self.changed_at).as_nanos() * u128::from(self.rate.0);
+        let elapsed = now.duration_since(self.changed_at).as_nanos() * u128::from(self.rate.0);
         let elapsed = u64::try_from(elapsed / u128::from(NANOS_PER_SEC)).unwrap_or(u64::MAX);
         ServerTime(self.reading.0.saturating_add(elapsed))
     }
@@ -108,7 +108,7 @@ impl SteppableClock {
                 u64::try_from(nanos).unwrap_or(u64::MAX)
             }
         };
-        self.changed_at.after(Duration::from_nanos(ahead))
+        self.changed_at.saturating_add(Duration::from_nanos(ahead))
     }
 
     pub(crate) fn step_forward(&mut self, now: Moment, duration: Duration) {
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     fn at(millis: u64) -> Moment {
-        Moment::at(Duration::from_millis(millis))
+        Moment::from_duration(Duration::from_millis(millis))
     }
 
     /// The milliseconds that the clock has counted since its start.
@@ -179,7 +179,7 @@ mod tests {
                 assert!(clock.read(true_time) >= time);
                 assert!(
                     true_time == at(5)
-                        || clock.read(true_time.before(Duration::from_nanos(1))) < time
+                        || clock.read(true_time.saturating_sub(Duration::from_nanos(1))) < time
                 );
             }
         }
@@ -193,6 +193,6 @@ mod tests {
         let time = clock.read(at(10));
         assert_eq!(clock.true_time(time), at(10));
         let century = Duration::from_secs(100 * 365 * 24 * 3600);
-        assert!(clock.true_time(ServerTime(time.0 + 1)) > at(10).after(5 * century));
+        assert!(clock.true_time(ServerTime(time.0 + 1)) > at(10).saturating_add(5 * century));
     }
 }

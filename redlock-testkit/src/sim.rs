@@ -62,7 +62,7 @@ use crate::random::SimRandom;
 /// let sim = SimRuntime::new(7);
 /// let start = sim.now();
 /// sim.block_on(sim.sleep(Duration::from_secs(3600)));
-/// assert_eq!(sim.now().since(start), Duration::from_secs(3600));
+/// assert_eq!(sim.now().duration_since(start), Duration::from_secs(3600));
 /// ```
 #[derive(Clone)]
 pub struct SimRuntime(Arc<Executor>);
@@ -138,7 +138,7 @@ impl SimRuntime {
     ///
     /// Panics if a task panics.
     pub fn advance(&self, duration: Duration) {
-        let deadline = self.now().after(duration);
+        let deadline = self.now().saturating_add(duration);
         while self.now() <= deadline && self.0.step_until(None, deadline) != Step::Idle {}
         self.0.state().move_to(deadline);
     }
@@ -169,7 +169,7 @@ impl SimRuntime {
     ///
     /// Dropping the future cancels the timer.
     pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static + use<> {
-        SimSleep::new(&self.0, MAIN_CLIENT, self.now().after(duration))
+        SimSleep::new(&self.0, MAIN_CLIENT, self.now().saturating_add(duration))
     }
 
     /// Creates a simulated process with its own clock and tasks.
@@ -180,7 +180,7 @@ impl SimRuntime {
 
     /// Returns this runtime as a trait object that can be passed to builders.
     #[must_use]
-    pub fn shared(&self) -> Arc<dyn Runtime> {
+    pub fn to_runtime(&self) -> Arc<dyn Runtime> {
         Arc::new(self.clone())
     }
 
@@ -259,7 +259,7 @@ impl Runtime for SimRuntime {
     }
 
     fn wall_clock(&self) -> std::time::SystemTime {
-        std::time::UNIX_EPOCH + self.0.state().now().since(Moment::ORIGIN)
+        std::time::UNIX_EPOCH + self.0.state().now().duration_since(Moment::ORIGIN)
     }
 
     fn process_name(&self) -> String {

@@ -101,7 +101,7 @@ fn runner(sim: &SimRuntime, cluster: &SimCluster, journal: &Journal) -> (Runner,
     let process = sim.client();
     let redlock = Redlock::builder()
         .nodes(cluster.links())
-        .runtime(process.shared())
+        .runtime(process.to_runtime())
         .random(Arc::new(SimRandom::new(sim.random().next_u64())))
         .build()
         .unwrap();

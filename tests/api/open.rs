@@ -5,8 +5,8 @@ use redlocks::{Error, blocking};
 /// Checks that both APIs create this number of nodes.
 macro_rules! assert_nodes {
     ($count:literal: $($urls:expr),+) => {$(
-        assert_eq!(redlocks::open($urls).unwrap().quorum().nodes(), $count);
-        assert_eq!(blocking::open($urls).unwrap().quorum().nodes(), $count);
+        assert_eq!(redlocks::open($urls).unwrap().quorum().node_count(), $count);
+        assert_eq!(blocking::open($urls).unwrap().quorum().node_count(), $count);
     )+};
 }
 
@@ -102,5 +102,5 @@ fn a_program_needs_one_conversion_for_all_errors_of_its_setup() {
             .retry(redlocks::Retry::default().attempts(3)?)
             .build()?)
     };
-    assert_eq!(build().unwrap().quorum().nodes(), 3);
+    assert_eq!(build().unwrap().quorum().node_count(), 3);
 }

@@ -64,7 +64,7 @@ impl Nodes {
     pub(crate) async fn assert_clean(&self, redlock: &Redlock) {
         let before = TokioRuntime::new().now();
         assert!(redlock.flush(FLUSH_LIMIT).await);
-        let took = TokioRuntime::new().now().since(before);
+        let took = TokioRuntime::new().now().duration_since(before);
         assert!(
             took < 900 * MS,
             "the clean-up took {took:?}, so the TTL may have removed the keys"

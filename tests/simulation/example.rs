@@ -31,6 +31,6 @@ fn three_processes_compete(recorder: &Recorder, faults: fn(&Fleet)) {
 fn one_node_crashes(fleet: &Fleet) {
     let node = fleet.nodes()[0].clone();
     let delay = fleet.sim.random().between(MS, 300 * MS);
-    let moment = fleet.sim.now().after(delay);
+    let moment = fleet.sim.now().saturating_add(delay);
     fleet.sim.at(moment, move || node.crash());
 }

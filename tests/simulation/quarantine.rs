@@ -48,13 +48,15 @@ fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
     });
     for node in cluster.nodes() {
         node.restart_policy(policy(Ttl::new(ttl).expect("it is valid")));
-        node.clock_rate(0.996 + random.between(Duration::ZERO, MS * 8).as_secs_f64());
+        node.set_clock_rate(0.996 + random.between(Duration::ZERO, MS * 8).as_secs_f64());
     }
     recorder.nodes_lose_data();
     let horizon = MS * 8000;
     for _ in 0..2 + random.below(5) {
-        let start = sim.now().after(random.between(Duration::ZERO, horizon));
-        let end = start.after(random.between(Duration::ZERO, ttl / 10));
+        let start = sim
+            .now()
+            .saturating_add(random.between(Duration::ZERO, horizon));
+        let end = start.saturating_add(random.between(Duration::ZERO, ttl / 10));
         let all = random.chance(0.3);
         let first = index(random, cluster.nodes().len());
         let nodes = if all {
@@ -68,7 +70,7 @@ fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
             sim.at(end, move || crashed.restart());
         }
     }
-    let end = sim.now().after(horizon);
+    let end = sim.now().saturating_add(horizon);
     let mut ends = Vec::new();
     for number in 0..3 {
         let client = sim.client();
@@ -79,7 +81,7 @@ fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
             .node_timeout(ttl / 4)
             .retry(Retry::fixed(ttl / 4).unlimited())
             .random(Arc::new(SimRandom::new(random.next_u64())))
-            .runtime(client.shared())
+            .runtime(client.to_runtime())
             .build()
             .expect("the settings are valid");
         let (done, ended) = oneshot::channel::<()>();

@@ -51,7 +51,7 @@ pub(crate) fn run(recorder: &Recorder, persistence: Persistence) {
     let cluster = SimCluster::new(&sim, [1, 3, 3, 3, 4, 5][index(random, 6)]);
     cluster.network(network(random, ttl));
     let clients: Vec<_> = (0..1 + index(random, 3)).map(|_| sim.client()).collect();
-    let end = sim.now().after(ttl * 15);
+    let end = sim.now().saturating_add(ttl * 15);
     schedule_faults(&sim, &cluster, &clients, (ttl, end), persistence);
     let redlocks: Vec<_> = clients
         .iter()
@@ -94,7 +94,7 @@ fn redlock(cluster: &SimCluster, client: &SimClient, random: &SimRandom, ttl: Du
             Renewal::off()
         })
         .random(Arc::new(SimRandom::new(random.next_u64())))
-        .runtime(client.shared())
+        .runtime(client.to_runtime())
         .build()
         .expect("the settings are valid")
 }
@@ -270,9 +270,11 @@ fn schedule_faults(
     for _ in 0..random.below(12) {
         let node = nodes[index(random, nodes.len())].clone();
         let failed = node.clone();
-        let start = sim.now().after(random.between(Duration::ZERO, ttl * 13));
+        let start = sim
+            .now()
+            .saturating_add(random.between(Duration::ZERO, ttl * 13));
         let until = start
-            .after(random.between(Duration::ZERO, ttl * 2))
+            .saturating_add(random.between(Duration::ZERO, ttl * 2))
             .min(end);
         match random.below(3) {
             0 => {

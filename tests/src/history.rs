@@ -43,9 +43,9 @@ use self::{check::check, record::Events};
 /// let sim = SimRuntime::new(1);
 /// let redlock = Redlock::builder()
 ///     .nodes(SimCluster::new(&sim, 3).links())
-///     .runtime(sim.shared())
+///     .runtime(sim.to_runtime())
 ///     .build()?;
-/// let history = History::new(sim.shared());
+/// let history = History::new(sim.to_runtime());
 ///
 /// sim.block_on(async {
 ///     let guard = redlock.lock("orders").try_acquire().await.unwrap().unwrap();

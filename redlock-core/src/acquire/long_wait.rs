@@ -73,7 +73,7 @@ impl Acquisition {
         let (refresh_at, holder) = &mut *shared.holder.lock().await;
         if *refresh_at <= self.nodes().now() {
             *holder = self.find_holder().await;
-            *refresh_at = self.nodes().now().after(Duration::from_secs(1));
+            *refresh_at = self.nodes().now().saturating_add(Duration::from_secs(1));
         }
         holder.clone()
     }

@@ -161,7 +161,7 @@ impl NodeSubscription {
     async fn next_connection(&mut self) -> BoxStream<'static, SubscriptionEvent> {
         let is_first = self.failures == 0;
         if let Some(connected_at) = self.connected_at.take()
-            && self.nodes.now().since(connected_at) >= STABLE_AFTER
+            && self.nodes.now().duration_since(connected_at) >= STABLE_AFTER
         {
             self.failures = 1;
         }
@@ -201,7 +201,7 @@ impl NodeSubscription {
         let retry_at = self
             .nodes
             .now()
-            .after(max_delay.mul_f64(1.0 - random / 2.0));
+            .saturating_add(max_delay.mul_f64(1.0 - random / 2.0));
         self.nodes.runtime.sleep_until(retry_at).await;
     }
 }

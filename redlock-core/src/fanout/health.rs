@@ -78,7 +78,7 @@ impl Nodes {
     /// recovery once the failures have stopped for [`QUIET_PERIOD`].
     pub(super) fn record_refusal(&self, index: usize, purpose: Purpose) {
         let is_in_doubt = |health: &Health| {
-            health.is_reported && self.now().since(health.last_failure) < QUIET_PERIOD
+            health.is_reported && self.now().duration_since(health.last_failure) < QUIET_PERIOD
         };
         let is_in_doubt = locked(&self.warnings.health)
             .get(&index)
@@ -95,7 +95,7 @@ impl Nodes {
         let since = health.since(affected).unwrap_or(now);
         health.failing_since.insert(affected, since);
         health.last_failure = now;
-        let elapsed = now.since(since);
+        let elapsed = now.duration_since(since);
         if elapsed.is_zero() || error.kind() != FailureKind::TimedOut {
             health.cause = Some(error.clone());
         }
@@ -103,7 +103,7 @@ impl Nodes {
             return;
         }
         health.is_reported = true;
-        health.next_report_at = now.after(REPORT_INTERVAL);
+        health.next_report_at = now.saturating_add(REPORT_INTERVAL);
         let error = health.cause.as_ref().unwrap_or(error).clone();
         drop(by_node);
         let warning = Warning::FailingNode {
@@ -131,7 +131,7 @@ impl Nodes {
             drop(by_node);
             let event = NodeRecovered {
                 label: &self.labels[index],
-                elapsed: self.now().since(since),
+                elapsed: self.now().duration_since(since),
             };
             self.observers.notify(Observer::node_recovered, &event);
         }

@@ -123,7 +123,7 @@ impl StoredTicket {
         let now = nodes.now();
         let mut retry = ReleaseRetry::new(
             now,
-            nodes.cap_cleanup_deadline(now.after(self.removal_timeout)),
+            nodes.cap_cleanup_deadline(now.saturating_add(self.removal_timeout)),
         );
         let leave = || nodes[index].leave_queue(&self.resources, self.ticket);
         while let Err(error) = nodes.call_one(index, Some(&self.resources), leave()).await

@@ -29,7 +29,7 @@ pub(crate) async fn adopt(
     };
     let started = nodes.now();
     // Limit the validity to one TTL. A later expiry must have been measured with another clock.
-    let max_expiry = started.after(settings.timing.validity(lease.ttl()));
+    let max_expiry = started.saturating_add(settings.timing.validity(lease.ttl()));
     let until = lease.valid_until().map(|until| until.min(max_expiry));
     let held = HeldLock::resume(nodes.quorum, settings.timing, settings.ttl, started, until);
     let held = held.with_fence(lease.fence());

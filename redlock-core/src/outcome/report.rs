@@ -62,7 +62,7 @@ impl Report {
             responses,
             errors: Vec::new(),
             timeout: Duration::ZERO,
-            deadline: Moment::at(Duration::MAX),
+            deadline: Moment::from_duration(Duration::MAX),
             last_ticket: 0,
             first_ticket: None,
             holder: None,
@@ -198,7 +198,7 @@ impl Report {
             return f.write_str("queued behind other holders or waiters");
         }
         let quorum = self.quorum();
-        if quorum.nodes() > 1 || parts.is_empty() {
+        if quorum.node_count() > 1 || parts.is_empty() {
             let verb = match self.action {
                 Action::Acquire | Action::Read => "granted",
                 Action::Extend => "extended",
@@ -206,7 +206,7 @@ impl Report {
                 Action::Check => "usable",
             };
             let granted = self.granted();
-            let nodes = quorum.nodes();
+            let nodes = quorum.node_count();
             let needed = quorum.majority();
             parts.insert(
                 0,

@@ -160,7 +160,7 @@ impl Attempt {
     /// A node that has responded by `now` may have only just set its key, no matter how long ago
     /// the request was sent.
     pub fn expired_everywhere_at(&self, now: Moment) -> Moment {
-        let since_response = now.after(self.timing.max_key_lifetime(self.ttl));
+        let since_response = now.saturating_add(self.timing.max_key_lifetime(self.ttl));
         self.timing
             .expired_everywhere_at(self.started, self.ttl)
             .max(since_response)

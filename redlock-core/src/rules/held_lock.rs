@@ -154,7 +154,7 @@ impl HeldLock {
     #[must_use]
     pub fn remaining(&self, now: Moment) -> Duration {
         if self.end.is_none() {
-            self.valid_until.since(now)
+            self.valid_until.duration_since(now)
         } else {
             Duration::ZERO
         }
@@ -235,7 +235,7 @@ impl HeldLock {
     ///
     /// Timers are imprecise, so a loss is reported slightly early rather than late.
     pub fn expire(&mut self, now: Moment, lead: Duration) -> Option<Loss> {
-        let has_expired = now.after(lead) >= self.valid_until;
+        let has_expired = now.saturating_add(lead) >= self.valid_until;
         if has_expired && self.end.is_none() {
             return Some(self.mark_lost(LossReason::Expired));
         }

@@ -74,7 +74,7 @@ impl LockState {
         }
         let max_votes = ttls_by_token.values().map(Vec::len).max().unwrap_or(0);
         let responded = responses.iter().flatten().count();
-        let missing = quorum.nodes().saturating_sub(responded);
+        let missing = quorum.node_count().saturating_sub(responded);
         if max_votes.saturating_add(missing) >= majority {
             Self::Unknown
         } else if free >= majority {

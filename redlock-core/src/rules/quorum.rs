@@ -33,18 +33,18 @@ impl Quorum {
     }
 
     /// Returns the total number of nodes.
-    pub fn nodes(self) -> usize {
+    pub fn node_count(self) -> usize {
         usize::from(self.nodes)
     }
 
     /// Returns the number of nodes that must agree.
     pub fn majority(self) -> usize {
-        (self.nodes() / 2).saturating_add(1)
+        (self.node_count() / 2).saturating_add(1)
     }
 
     /// Returns how many nodes must refuse or fail to make a majority impossible.
     pub fn blocking_minority(self) -> usize {
-        self.nodes()
+        self.node_count()
             .saturating_sub(self.majority())
             .saturating_add(1)
     }
@@ -209,7 +209,7 @@ mod tests {
             (64, 33, 32),
         ] {
             let quorum = quorum(nodes);
-            assert_eq!(quorum.nodes(), nodes);
+            assert_eq!(quorum.node_count(), nodes);
             assert_eq!(quorum.majority(), majority);
             assert_eq!(quorum.blocking_minority(), blocking_minority);
         }

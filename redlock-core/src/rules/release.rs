@@ -70,7 +70,10 @@ impl ReleaseRetry {
     /// one second.
     #[must_use]
     pub fn new(now: Moment, deadline: Moment) -> Self {
-        let sixteenth = deadline.since(now).checked_div(16).unwrap_or_default();
+        let sixteenth = deadline
+            .duration_since(now)
+            .checked_div(16)
+            .unwrap_or_default();
         Self {
             deadline,
             delay: INITIAL_BACKOFF.min(sixteenth),
@@ -85,7 +88,7 @@ impl ReleaseRetry {
     /// Processes the response to a release and returns when to retry. Returns `None` if the node
     /// voted or the key would expire before the retry.
     pub fn on_response(&mut self, response: NodeResponse, now: Moment) -> Option<Moment> {
-        let next = now.after(self.delay);
+        let next = now.saturating_add(self.delay);
         self.delay = self.delay.saturating_mul(2).min(MAX_BACKOFF);
         let has_voted = matches!(response, NodeResponse::Vote(_));
         let is_before_deadline = next < self.deadline;

@@ -96,7 +96,7 @@ impl RenewalSchedule {
     #[must_use]
     pub fn next(self, sent: Moment, random: u32) -> Moment {
         let jitter = random_fraction(divide(self.interval, 10), random);
-        sent.after(self.interval).before(jitter)
+        sent.saturating_add(self.interval).saturating_sub(jitter)
     }
 
     /// Returns when to retry a renewal that failed at `now`.
@@ -108,7 +108,7 @@ impl RenewalSchedule {
     pub fn retry_after_failure(self, now: Moment, random: u32) -> Moment {
         let delay = divide(self.interval, 10).clamp(MIN_DELAY, MAX_RETRY_DELAY);
         let jitter = random_fraction(divide(delay, 2), random);
-        now.after(delay).before(jitter)
+        now.saturating_add(delay).saturating_sub(jitter)
     }
 }
 

@@ -97,7 +97,7 @@ impl Responses {
 
     /// Iterates over the responses in node order.
     pub fn iter(&self) -> impl Iterator<Item = NodeResponse> {
-        (0..self.quorum.nodes()).filter_map(|node| self.get(node))
+        (0..self.quorum.node_count()).filter_map(|node| self.get(node))
     }
 
     /// Returns the nodes that granted the request.
@@ -139,7 +139,7 @@ impl Responses {
         let mut expiries: Vec<Duration> = self.iter().filter_map(free_in).collect();
         expiries.sort_unstable();
         // The index of the last node that completes a majority.
-        expiries.get(self.quorum.nodes() / 2).copied()
+        expiries.get(self.quorum.node_count() / 2).copied()
     }
 
     /// Returns these responses with `age` subtracted from the remaining time of each key.
@@ -289,7 +289,7 @@ mod tests {
     use crate::types::{Delivery, Failure};
 
     fn no_deadline() -> Moment {
-        Moment::at(Duration::MAX)
+        Moment::from_duration(Duration::MAX)
     }
 
     fn held_for(millis: u32) -> NodeResponse {
@@ -303,7 +303,7 @@ mod tests {
         assert_eq!(responses.refused(), nodes([1]));
         assert_eq!(responses.failed(), nodes([2]));
         assert_eq!(responses.pending(), nodes([3]));
-        assert_eq!(responses.quorum().nodes(), 4);
+        assert_eq!(responses.quorum().node_count(), 4);
         assert_eq!(responses.get(2), Some(FAILED));
     }
 
@@ -461,8 +461,14 @@ mod tests {
             round.outcome()
         };
         let nanosecond = Duration::from_nanos(1);
-        assert_eq!(outcome(deadline.before(nanosecond)), RoundOutcome::Granted);
+        assert_eq!(
+            outcome(deadline.saturating_sub(nanosecond)),
+            RoundOutcome::Granted
+        );
         assert_eq!(outcome(deadline), RoundOutcome::TooLate);
-        assert_eq!(outcome(deadline.after(nanosecond)), RoundOutcome::TooLate);
+        assert_eq!(
+            outcome(deadline.saturating_add(nanosecond)),
+            RoundOutcome::TooLate
+        );
     }
 }

@@ -77,17 +77,18 @@ impl WaitPlan {
             random,
             ..
         } = context;
-        let expiry = responses
-            .majority_free_in()
-            .map(|remaining| now.after(remaining).after(TIMER_RESOLUTION));
-        let check_at = now.after(CHECK_INTERVAL);
+        let expiry = responses.majority_free_in().map(|remaining| {
+            now.saturating_add(remaining)
+                .saturating_add(TIMER_RESOLUTION)
+        });
+        let check_at = now.saturating_add(CHECK_INTERVAL);
         let (earliest, retry_at) = match BlockedBy::from_responses(responses) {
             BlockedBy::Holder(holder) if context.subscribed && holder.notifies_waiters() => {
                 // During a throttle interval, the lock can pass to a dead waiter unnoticed.
                 let is_throttled =
-                    attempted_at < last_notified_at.after(Notification::THROTTLE_INTERVAL);
+                    attempted_at < last_notified_at.saturating_add(Notification::THROTTLE_INTERVAL);
                 let check_at = if is_throttled {
-                    last_notified_at.after(NOTIFICATION_TIMEOUT)
+                    last_notified_at.saturating_add(NOTIFICATION_TIMEOUT)
                 } else {
                     check_at
                 };
@@ -98,7 +99,7 @@ impl WaitPlan {
             }
             BlockedBy::SplitVote => {
                 let backoff = split_backoff(round_trip, split_votes, random);
-                let due = now.after(backoff).min(poll_at);
+                let due = now.saturating_add(backoff).min(poll_at);
                 let due = expiry.map_or(due, |expiry| expiry.min(due));
                 // After repeated split votes, notifications must not shorten the backoff. Each
                 // attempt's cleanup sends notifications, so waiters would wake each other
@@ -136,7 +137,7 @@ impl WaitPlan {
         if let Some(next) = notification.next
             && ticket.is_none_or(|own| next < own)
         {
-            self.retry_at = now.after(NOTIFICATION_TIMEOUT);
+            self.retry_at = now.saturating_add(NOTIFICATION_TIMEOUT);
             return;
         }
         self.available.insert(node);
@@ -148,7 +149,7 @@ impl WaitPlan {
         let wake_at = if is_majority {
             now
         } else {
-            now.after(round_trip)
+            now.saturating_add(round_trip)
         };
         // Without a reservation, all waiters wake simultaneously. Add jitter so that they don't
         // split the vote.
@@ -158,7 +159,7 @@ impl WaitPlan {
         } else {
             random_fraction(round_trip, random)
         };
-        self.latest = self.latest.min(wake_at.after(jitter));
+        self.latest = self.latest.min(wake_at.saturating_add(jitter));
     }
 
     /// Records that the waiter has resubscribed. It may have missed a notification, so the next

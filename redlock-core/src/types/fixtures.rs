@@ -23,7 +23,7 @@ pub(crate) const fn failed(delivery: Delivery) -> NodeResponse {
 
 /// The moment this many milliseconds after the start of the test, which is not the clock's origin.
 pub(crate) fn at(millis: u64) -> Moment {
-    Moment::at(Duration::from_secs(5) + Duration::from_millis(millis))
+    Moment::from_duration(Duration::from_secs(5) + Duration::from_millis(millis))
 }
 
 pub(crate) fn ttl(millis: u64) -> Ttl {

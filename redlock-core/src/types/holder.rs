@@ -14,7 +14,7 @@ use super::token::{Fingerprint, Token};
 pub struct Holder {
     fingerprint: Fingerprint,
     name: Option<Arc<str>>,
-    since: Option<SystemTime>,
+    acquired_at: Option<SystemTime>,
     held_for: Option<Duration>,
 }
 
@@ -25,7 +25,7 @@ impl Holder {
         let mut holder = Self {
             fingerprint: token.fingerprint(),
             name: token.holder_name().map(Arc::from),
-            since: token.since(),
+            acquired_at: token.timestamp(),
             held_for: None,
         };
         holder.update_held_for(now);
@@ -34,7 +34,9 @@ impl Holder {
 
     /// Records that the holder still has the lock at `now`.
     pub(crate) fn update_held_for(&mut self, now: SystemTime) {
-        self.held_for = self.since.and_then(|since| now.duration_since(since).ok());
+        self.held_for = self
+            .acquired_at
+            .and_then(|acquired_at| now.duration_since(acquired_at).ok());
     }
 
     /// Returns the [owner label](Token::owner), falling back to the hostname and process ID.
@@ -46,11 +48,11 @@ impl Holder {
     }
 
     /// Returns when the successful attempt started, according to the holder's clock.
-    pub const fn since(&self) -> Option<SystemTime> {
-        self.since
+    pub const fn acquired_at(&self) -> Option<SystemTime> {
+        self.acquired_at
     }
 
-    /// Returns the time between [`since`](Self::since) and when the lock was read.
+    /// Returns the time between [`acquired_at`](Self::acquired_at) and when the lock was read.
     ///
     /// The result includes any clock skew between the two machines, and is `None` if it would be
     /// negative.
@@ -103,17 +105,18 @@ mod tests {
 
     #[test]
     fn a_holder_shows_its_label_or_its_process_and_the_age_of_the_lock() {
-        let since = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+        let acquired_at = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let random = Token::from_random([7; Token::RANDOM_BYTES]);
         let label = Owner::try_new("a=b@c").unwrap();
-        let stamped = |owner| Token::stamped([7; Token::RANDOM_BYTES], since, "web-3/4711", owner);
+        let stamped =
+            |owner| Token::stamped([7; Token::RANDOM_BYTES], acquired_at, "web-3/4711", owner);
         for (token, owner, expected) in [
             (stamped(None), None, "web-3/4711 for 3 days"),
             (stamped(Some(&label)), Some("a=b@c"), "a=b@c for 3 days"),
-            (random.owned_by(&label), Some("a=b@c"), "a=b@c"),
+            (random.with_owner(&label), Some("a=b@c"), "a=b@c"),
             (random.clone(), None, "an unnamed client"),
         ] {
-            let now = since + Duration::from_secs(3 * 86_400 + 5);
+            let now = acquired_at + Duration::from_secs(3 * 86_400 + 5);
             assert_eq!(Holder::from_token(&token, now).to_string(), expected);
             assert_eq!(token.owner(), owner);
             assert!(token.as_bytes().starts_with(random.as_bytes()));

@@ -16,7 +16,7 @@ impl Moment {
 
     /// Creates a moment at the given offset from the clock's origin, saturating at about 584 years.
     #[must_use]
-    pub fn at(since_origin: Duration) -> Self {
+    pub fn from_duration(since_origin: Duration) -> Self {
         Self(nanos(since_origin))
     }
 
@@ -27,23 +27,23 @@ impl Moment {
 
     /// Adds a duration, saturating at the latest representable moment.
     #[must_use]
-    pub fn after(self, duration: Duration) -> Self {
-        self.plus(nanos(duration))
+    pub fn saturating_add(self, duration: Duration) -> Self {
+        self.add_nanos(nanos(duration))
     }
 
     /// Subtracts a duration, saturating at the origin.
     #[must_use]
-    pub fn before(self, duration: Duration) -> Self {
+    pub fn saturating_sub(self, duration: Duration) -> Self {
         Self(self.0.saturating_sub(nanos(duration)))
     }
 
     /// Returns the time elapsed from `earlier` to this moment, saturating at zero.
     #[must_use]
-    pub const fn since(self, earlier: Self) -> Duration {
+    pub const fn duration_since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
-    pub(crate) const fn plus(self, nanos: Nanos) -> Self {
+    pub(crate) const fn add_nanos(self, nanos: Nanos) -> Self {
         Self(self.0.saturating_add(nanos))
     }
 }
@@ -113,18 +113,18 @@ mod tests {
 
     #[test]
     fn moments_saturate_at_both_ends() {
-        let last = Moment::at(Duration::MAX);
-        assert_eq!(last.after(MS), last);
-        assert_eq!(Moment::ORIGIN.before(MS), Moment::ORIGIN);
-        assert_eq!(Moment::ORIGIN.since(last), Duration::ZERO);
+        let last = Moment::from_duration(Duration::MAX);
+        assert_eq!(last.saturating_add(MS), last);
+        assert_eq!(Moment::ORIGIN.saturating_sub(MS), Moment::ORIGIN);
+        assert_eq!(Moment::ORIGIN.duration_since(last), Duration::ZERO);
     }
 
     #[test]
     fn adding_a_duration_to_a_moment_can_be_undone() {
-        let start = Moment::at(17 * NANOSECOND);
-        let end = start.after(5 * MS);
-        assert_eq!(end.since(start), 5 * MS);
-        assert_eq!(end.before(5 * MS), start);
+        let start = Moment::from_duration(17 * NANOSECOND);
+        let end = start.saturating_add(5 * MS);
+        assert_eq!(end.duration_since(start), 5 * MS);
+        assert_eq!(end.saturating_sub(5 * MS), start);
         assert_eq!(end.since_origin(), Duration::new(0, 5_000_017));
     }
 

@@ -16,7 +16,7 @@ pub(crate) const UNIT: Duration = Duration::from_secs(10);
 
 /// The moment after this many units.
 pub(crate) fn at(units: u8) -> Moment {
-    Moment::at(UNIT * u32::from(units))
+    Moment::from_duration(UNIT * u32::from(units))
 }
 
 /// The nodes, the network, the clients and the time.

@@ -28,7 +28,7 @@ impl Clock {
     /// milliseconds so that the hold isn't cut short on a clock with millisecond resolution.
     pub(super) fn expiry(self, ttl: Ttl) -> StoreTime {
         let ttl = Duration::from_millis(ttl.as_millis());
-        self.now.after(ttl).after(self.tolerance)
+        self.now.saturating_add(ttl).saturating_add(self.tolerance)
     }
 
     /// Returns how long something that expires at `until` is guaranteed to last.
@@ -37,7 +37,9 @@ impl Clock {
     /// seconds, and waiters would spin through it because they retry as soon as the remaining time
     /// elapses.
     pub(super) fn remaining(self, until: StoreTime) -> Option<Duration> {
-        let guaranteed = until.since(self.now).saturating_sub(self.tolerance);
+        let guaranteed = until
+            .duration_since(self.now)
+            .saturating_sub(self.tolerance);
         (!guaranteed.is_zero() || self.tolerance.is_zero()).then_some(guaranteed)
     }
 }

@@ -180,7 +180,7 @@ fn refusal_unless_held(states: &[State], token: &Token, clock: Clock) -> Option<
 /// of the clock.
 fn raised_counter(counter: Option<Fence>, fence: Fence, limit: Duration, now: StoreTime) -> Fence {
     let counter = counter.unwrap_or(counter_at(now));
-    let is_plausible = fence <= counter_at(now.after(limit));
+    let is_plausible = fence <= counter_at(now.saturating_add(limit));
     if is_plausible {
         counter.max(fence)
     } else {

@@ -56,7 +56,7 @@ impl Queue {
         let is_rejected =
             self.tickets.len() > MAX_TICKETS && self.tickets.pop_last() == Some(ticket);
         if is_new && !is_rejected {
-            self.until = now.after(LIFETIME);
+            self.until = now.saturating_add(LIFETIME);
         }
         self.renew(now);
     }
@@ -65,9 +65,9 @@ impl Queue {
     pub(super) fn renew(&mut self, now: StoreTime) {
         if self
             .until()
-            .is_some_and(|until| until.since(now) < LIFETIME - RENEWAL_INTERVAL)
+            .is_some_and(|until| until.duration_since(now) < LIFETIME - RENEWAL_INTERVAL)
         {
-            self.until = now.after(LIFETIME);
+            self.until = now.saturating_add(LIFETIME);
         }
     }
 

@@ -135,7 +135,7 @@ impl State {
 
     /// Reserves an unheld resource for the first ticket in the queue, if any.
     pub(super) fn reserve_for_next(&mut self, now: StoreTime) {
-        let reserve = |next: Ticket| Expiring::new(next, now.after(next.reservation()));
+        let reserve = |next: Ticket| Expiring::new(next, now.saturating_add(next.reservation()));
         self.lock.reservation = self.queue.pop().map(reserve);
     }
 

@@ -183,7 +183,7 @@ impl Client {
     /// Sends an acquire or an extension. Returns `None` after an error, or if the reply is too
     /// late.
     async fn hold(&mut self, request: &Request) -> Option<Vote> {
-        let until = self.table.borrow().now.after(TTL);
+        let until = self.table.borrow().now.saturating_add(TTL);
         let vote = self.call(request).await?;
         let now = self.table.borrow().now;
         if now > until {

@@ -38,7 +38,7 @@ pub(super) async fn list_returns_all_locks(context: &Context<'_>) -> RuleResult 
             locks.len()
         );
         for remaining in found.values().filter_map(|lock| lock.remaining) {
-            expect_plausible_ttl(remaining, *MINUTE, context.now().since(start))?;
+            expect_plausible_ttl(remaining, *MINUTE, context.now().duration_since(start))?;
         }
     }
     Ok(())

@@ -54,7 +54,9 @@ impl<'a> Context<'a> {
     }
 
     pub(super) async fn sleep(&self, duration: Duration) {
-        self.runtime.sleep_until(self.now().after(duration)).await;
+        self.runtime
+            .sleep_until(self.now().saturating_add(duration))
+            .await;
     }
 
     /// Acquires a free resource for a minute.
@@ -109,7 +111,7 @@ impl<'a> Context<'a> {
                 return Ok(now);
             }
             ensure!(
-                now < start.after(RESPONSE_TIMEOUT),
+                now < start.saturating_add(RESPONSE_TIMEOUT),
                 "the lock still exists after {RESPONSE_TIMEOUT:?}."
             );
             self.back_off(start).await;
@@ -119,7 +121,7 @@ impl<'a> Context<'a> {
     /// Sleeps between the iterations of a polling loop that began at `start`. The delay is one
     /// millisecond for the first second and increases after that.
     pub(super) async fn back_off(&self, start: Moment) {
-        let waited = self.now().since(start);
+        let waited = self.now().duration_since(start);
         let is_short = waited < Duration::from_secs(1);
         self.sleep(if is_short {
             Duration::from_millis(1)

@@ -131,7 +131,7 @@ pub(super) async fn node_reconnects_after_disconnect(context: &Context<'_>) -> R
     context.acquire(&name, &mine).await?;
     context.subject.close_connections().await?;
     // Requests on the old connection may fail.
-    let deadline = context.now().after(RESPONSE_TIMEOUT);
+    let deadline = context.now().saturating_add(RESPONSE_TIMEOUT);
     while let Err(error) = context.node.inspect(&name).await {
         ensure!(
             context.now() < deadline,

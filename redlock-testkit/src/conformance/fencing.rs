@@ -97,7 +97,7 @@ pub(super) async fn new_counter_starts_from_clock(context: &Context<'_>) -> Rule
         .checked_sub(first.get())
         .map(Duration::from_micros);
     let min = Duration::from_millis(40);
-    let max = context.now().since(start) + Duration::from_millis(20) + tolerance;
+    let max = context.now().duration_since(start) + Duration::from_millis(20) + tolerance;
     ensure!(
         difference.is_some_and(|difference| (min..=max).contains(&difference)),
         "counters that started at least {delay:?} apart were {first} and {second}."

@@ -41,7 +41,7 @@ pub(super) async fn retried_acquire_keeps_expiry(context: &Context<'_>) -> RuleR
     context.sleep(Duration::from_millis(20)).await;
     if let Some(remaining) = context.expect_held(&name, &mine).await? {
         let threshold = MINUTE.get() / 2;
-        let elapsed = context.now().since(start);
+        let elapsed = context.now().duration_since(start);
         ensure!(
             remaining > threshold || elapsed > threshold,
             "{remaining:?} remained."
@@ -56,7 +56,7 @@ pub(super) async fn retried_acquire_keeps_expiry(context: &Context<'_>) -> RuleR
         context.node.acquire(&name, &mine, *HOUR).await?;
         // On a slow machine, the lock may have expired between the two acquires. The second one
         // then creates a new key, which proves nothing.
-        if context.now().since(start) < first.get() {
+        if context.now().duration_since(start) < first.get() {
             context.wait_until_free(&name).await?;
             return Ok(());
         }
@@ -86,7 +86,7 @@ pub(super) async fn refusal_includes_remaining_ttl(context: &Context<'_>) -> Rul
         .acquire(&name, &token("mine"), millis(1))
         .await?;
     let remaining = expect_refused(vote)?.ok_or_else(unknown_ttl)?;
-    expect_plausible_ttl(remaining, *MINUTE, context.now().since(start))
+    expect_plausible_ttl(remaining, *MINUTE, context.now().duration_since(start))
 }
 
 pub(super) async fn lock_lasts_for_full_ttl(context: &Context<'_>) -> RuleResult {
@@ -97,7 +97,7 @@ pub(super) async fn lock_lasts_for_full_ttl(context: &Context<'_>) -> RuleResult
         // Read the clock before sending the request, so that the TTL cannot start before `start`.
         let start = context.now();
         context.acquire_for(&name, &mine, ttl).await?;
-        let lifetime = context.wait_until_free(&name).await?.since(start);
+        let lifetime = context.wait_until_free(&name).await?.duration_since(start);
         ensure!(
             lifetime >= ttl.get(),
             "a lock with a TTL of {:?} was gone after {lifetime:?}.",
@@ -110,7 +110,9 @@ pub(super) async fn lock_lasts_for_full_ttl(context: &Context<'_>) -> RuleResult
     let start = context.now();
     context.acquire_for(&name, &mine, *HOUR).await?;
     match context.expect_held(&name, &mine).await? {
-        Some(remaining) => expect_plausible_ttl(remaining, *HOUR, context.now().since(start)),
+        Some(remaining) => {
+            expect_plausible_ttl(remaining, *HOUR, context.now().duration_since(start))
+        }
         None => Ok(()),
     }
 }
@@ -199,18 +201,18 @@ pub(super) async fn expect_lifetime(
     let ttl = ttl.get();
     // An expired key never comes back, so only the end of the TTL matters. Leave the server idle
     // until the other checks have set their keys.
-    let middle = start.after(ttl / 2);
-    context.sleep(middle.since(context.now())).await;
-    while context.now().since(start) < ttl {
+    let middle = start.saturating_add(ttl / 2);
+    context.sleep(middle.duration_since(context.now())).await;
+    while context.now().duration_since(start) < ttl {
         let key = context.node.inspect(name).await?;
-        let lifetime = context.now().since(start);
+        let lifetime = context.now().duration_since(start);
         ensure!(
             key != KeyState::Free || lifetime >= ttl,
             "the lock {:?} with a TTL of {ttl:?} was gone after {lifetime:?}.",
             name.as_str()
         );
         // Poll more often toward the end, to catch a key that expires only slightly early.
-        let remaining = start.after(ttl).since(context.now());
+        let remaining = start.saturating_add(ttl).duration_since(context.now());
         context
             .sleep((remaining / 3).max(Duration::from_millis(5)))
             .await;
@@ -245,7 +247,7 @@ pub(super) async fn max_ttl_is_supported(context: &Context<'_>) -> RuleResult {
         }
         context.sleep(Duration::from_millis(5)).await;
         if let Some(remaining) = context.expect_held(&name, &mine).await? {
-            expect_plausible_ttl(remaining, Ttl::MAX, context.now().since(start))?;
+            expect_plausible_ttl(remaining, Ttl::MAX, context.now().duration_since(start))?;
         }
     }
     Ok(())
@@ -266,11 +268,14 @@ async fn extend_on_same_connection(context: &Context<'_>) -> RuleResult {
         context.acquire_for(&name, &mine, first).await?;
         let extended = context.now();
         let vote = context.node.extend(&name, &mine, longer).await?;
-        if vote == Vote::not_held() && context.now().since(start) >= first.get() {
+        if vote == Vote::not_held() && context.now().duration_since(start) >= first.get() {
             continue; // The machine was too slow.
         }
         expect_granted("an extension", vote)?;
-        let lifetime = context.wait_until_free(&name).await?.since(extended);
+        let lifetime = context
+            .wait_until_free(&name)
+            .await?
+            .duration_since(extended);
         ensure!(
             lifetime >= longer.get(),
             "a lock extended to 800 ms was gone after {lifetime:?}."
@@ -292,7 +297,7 @@ async fn extend_on_other_connection(context: &Context<'_>) -> RuleResult {
         let start = context.now();
         context.acquire_for(&name, &mine, first).await?;
         let vote = other.extend(&name, &mine, *HOUR).await?;
-        if vote == Vote::not_held() && context.now().since(start) >= first.get() {
+        if vote == Vote::not_held() && context.now().duration_since(start) >= first.get() {
             continue; // The machine was too slow.
         }
         expect_granted("an extension by another node", vote)?;
@@ -322,7 +327,7 @@ pub(super) async fn extend_never_shortens_ttl(context: &Context<'_>) -> RuleResu
         context.sleep(Duration::from_millis(20)).await;
         if let Some(remaining) = context.expect_held(&name, &mine).await? {
             let threshold = MINUTE.get() / 2;
-            let elapsed = context.now().since(start);
+            let elapsed = context.now().duration_since(start);
             ensure!(
                 remaining > threshold || elapsed > threshold,
                 "{remaining:?} remained."
@@ -340,9 +345,9 @@ pub(super) async fn extend_never_shortens_ttl(context: &Context<'_>) -> RuleResu
         let ttl = millis(1 + random % 600_000);
         context.node.extend(&name, &mine, ttl).await?;
         if let Some(remaining) = context.expect_held(&name, &mine).await? {
-            let expiry = context.now().after(remaining);
+            let expiry = context.now().saturating_add(remaining);
             ensure!(
-                expiry.after(SLACK) >= latest,
+                expiry.saturating_add(SLACK) >= latest,
                 "{ttl:?} moved the expiry to an earlier time."
             );
             latest = latest.max(expiry);
@@ -475,13 +480,13 @@ pub(super) async fn inspect_returns_remaining_ttl(context: &Context<'_>) -> Rule
         .expect_held(&name, &mine)
         .await?
         .ok_or_else(unknown_ttl)?;
-    expect_plausible_ttl(first, *MINUTE, context.now().since(start))?;
+    expect_plausible_ttl(first, *MINUTE, context.now().duration_since(start))?;
     context.sleep(TTL_TOLERANCE).await;
     let second = context
         .expect_held(&name, &mine)
         .await?
         .ok_or_else(unknown_ttl)?;
-    expect_plausible_ttl(second, *MINUTE, context.now().since(start))?;
+    expect_plausible_ttl(second, *MINUTE, context.now().duration_since(start))?;
     ensure!(
         second < first,
         "the remaining TTL went from {first:?} to {second:?} in one second."

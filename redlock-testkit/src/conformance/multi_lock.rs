@@ -49,7 +49,7 @@ pub(super) async fn multi_lock_acquire_is_atomic(context: &Context<'_>) -> RuleR
         let before = context.now();
         context.acquire(taken, &theirs).await?;
         if let Some(remaining) = expect_refused(node.acquire(&all, &mine, *MINUTE).await?)? {
-            expect_plausible_ttl(remaining, *MINUTE, context.now().since(before))?;
+            expect_plausible_ttl(remaining, *MINUTE, context.now().duration_since(before))?;
         }
         for free in all.iter().filter(|name| *name != taken) {
             context.expect_free(free).await?;

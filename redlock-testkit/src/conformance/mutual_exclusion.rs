@@ -36,7 +36,7 @@ pub(super) async fn racing_holders_never_overlap(context: &Context<'_>) -> RuleR
     // These rounds take about a second unless the backend is slow or rounds TTLs up to whole
     // seconds. In that case, the short TTL elapses before a second holder could appear, so repeat
     // the check with a longer one.
-    if context.now().since(start) > Duration::from_millis(2_500) {
+    if context.now().duration_since(start) > Duration::from_millis(2_500) {
         run(millis(3_000), 4).await?;
     }
     Ok(())
@@ -79,7 +79,7 @@ async fn run_rounds(
             if !winners.is_empty() {
                 break (sent, winners);
             }
-            let waited = sent.since(start);
+            let waited = sent.duration_since(start);
             ensure!(
                 waited < ttl.get() + RESPONSE_TIMEOUT,
                 "the lock {name:?} was still refused after {waited:?}."
@@ -88,7 +88,7 @@ async fn run_rounds(
         };
 
         for &(index, counter) in &winners {
-            let remaining = held_until.since(context.now());
+            let remaining = held_until.duration_since(context.now());
             ensure!(
                 remaining.is_zero(),
                 "the lock {name:?} was granted while another holder had {remaining:?} left."
@@ -97,7 +97,7 @@ async fn run_rounds(
                 fence.is_none() || counter > last_counter,
                 "the counter went from {last_counter:?} to {counter:?} for the next holder."
             );
-            held_until = sent.after(validity);
+            held_until = sent.saturating_add(validity);
             last_holder = Some(index);
             last_counter = counter;
         }

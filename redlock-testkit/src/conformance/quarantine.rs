@@ -30,13 +30,13 @@ pub(super) async fn acquire_fails_during_quarantine(context: &Context<'_>) -> Ru
         }
         attempts += 1;
         // On a slow machine, the quarantine may have ended before the requests arrived.
-        let is_late = context.now().since(before) >= max_ttl.get();
+        let is_late = context.now().duration_since(before) >= max_ttl.get();
         if remaining.is_ok() || !is_late || attempts == MAX_ATTEMPTS {
             break (node, before, opened, remaining?);
         }
     };
     let duration = RestartPolicy::Quarantine { max_ttl }.quarantine(Drift::default());
-    let elapsed = context.now().since(before);
+    let elapsed = context.now().duration_since(before);
     let plausible = remaining <= duration + UPTIME_TOLERANCE
         && remaining + elapsed + UPTIME_TOLERANCE >= max_ttl.get();
     ensure!(
@@ -50,7 +50,7 @@ pub(super) async fn acquire_fails_during_quarantine(context: &Context<'_>) -> Ru
         "the response to a release was {vote:?}."
     );
 
-    let deadline = opened.after(duration + RESPONSE_TIMEOUT);
+    let deadline = opened.saturating_add(duration + RESPONSE_TIMEOUT);
     let vote = loop {
         match node.acquire(&name, &mine, max_ttl).await {
             Ok(vote) => break vote,
@@ -62,7 +62,7 @@ pub(super) async fn acquire_fails_during_quarantine(context: &Context<'_>) -> Ru
         context.sleep(Duration::from_millis(5)).await;
     };
     expect_granted("an acquire after the quarantine", vote)?;
-    let lasted = context.now().since(before);
+    let lasted = context.now().duration_since(before);
     ensure!(
         lasted >= max_ttl.get(),
         "the quarantine ended after {lasted:?}."

@@ -122,7 +122,7 @@ pub(super) async fn claim_gets_full_ttl(context: &Context<'_>) -> RuleResult {
     let start = context.now();
     expect_granted("a claim", acquire(context, &name, ticket(1)).await?.vote)?;
     if let Some(remaining) = context.expect_held(&name, &first).await? {
-        expect_plausible_ttl(remaining, *HOUR, context.now().since(start))?;
+        expect_plausible_ttl(remaining, *HOUR, context.now().duration_since(start))?;
     }
 
     // The remaining time is too coarse to show a TTL that was rounded down.

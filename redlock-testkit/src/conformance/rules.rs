@@ -97,7 +97,7 @@ pub async fn check(rule: Rule, subject: &dyn Subject) -> Outcome {
         (rule.check)(&context).await
     };
     let runtime = subject.runtime();
-    let timeout = runtime.sleep_until(runtime.now().after(CHECK_TIMEOUT));
+    let timeout = runtime.sleep_until(runtime.now().saturating_add(CHECK_TIMEOUT));
     match future::select(Box::pin(check), timeout).await {
         Either::Left((Ok(()), _)) => Outcome::Passed,
         Either::Left((Err(RuleFailure::Violated(violation)), _)) => Outcome::Failed(violation),

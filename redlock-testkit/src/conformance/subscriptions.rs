@@ -187,7 +187,7 @@ pub(super) async fn stream_ends_on_disconnect(context: &Context<'_>) -> RuleResu
         return subscriber.wait_for_end(context).await;
     }
     subscriber.wait_for_end(context).await?;
-    let deadline = context.now().after(RESPONSE_TIMEOUT);
+    let deadline = context.now().saturating_add(RESPONSE_TIMEOUT);
     let mut resubscribed = loop {
         match node.subscribe_to(&name, None).await {
             Ok(stream) => break TestSubscriber(stream),
@@ -233,7 +233,7 @@ async fn wait_until_unsubscribed(context: &Context<'_>, name: &Resource) -> Rule
         if subscribers == 0 {
             return Ok(());
         }
-        let in_time = context.now() < start.after(RESPONSE_TIMEOUT);
+        let in_time = context.now() < start.saturating_add(RESPONSE_TIMEOUT);
         ensure!(
             in_time,
             "after {RESPONSE_TIMEOUT:?}, there were still {subscribers} subscribers."

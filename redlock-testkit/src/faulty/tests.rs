@@ -18,9 +18,9 @@ struct FaultyNodeTest {
 
 fn fixture() -> FaultyNodeTest {
     let sim = SimRuntime::new(0);
-    let memory = MemoryNode::new("a", sim.shared());
+    let memory = MemoryNode::new("a", sim.to_runtime());
     FaultyNodeTest {
-        node: FaultyNode::with_runtime(memory.clone(), sim.shared()),
+        node: FaultyNode::with_runtime(memory.clone(), sim.to_runtime()),
         memory,
         sim,
         resource: Resource::new("r").unwrap(),
@@ -88,9 +88,9 @@ fn delays_are_slept_before_or_after_the_call() {
     let start = fixture.sim.now();
     fixture.acquire().unwrap();
     assert!(fixture.memory.keys()[0].remaining >= 1000 * MS);
-    assert_eq!(fixture.sim.now().since(start), 5 * MS);
+    assert_eq!(fixture.sim.now().duration_since(start), 5 * MS);
     fixture.acquire().unwrap();
-    assert_eq!(fixture.sim.now().since(start), 12 * MS);
+    assert_eq!(fixture.sim.now().duration_since(start), 12 * MS);
 }
 
 #[test]
@@ -130,7 +130,11 @@ fn notifications_and_their_subscriptions_meet_the_faults_of_their_kind() {
     assert_eq!(subscribe().err().unwrap().kind(), FailureKind::Closed);
     let mut stream = subscribe().unwrap();
     assert_eq!(memory.calls().subscribe, 3);
-    assert_eq!(memory.subscriptions(&resource), 1, "only one stream exists");
+    assert_eq!(
+        memory.subscription_count(&resource),
+        1,
+        "only one stream exists"
+    );
 
     node.script(RequestKind::LeaveQueue, [Fault::DropRequest]);
     node.script(RequestKind::QueueLength, [Fault::Refuse]);

@@ -18,7 +18,7 @@ struct NotificationTest {
 
 fn fixture() -> NotificationTest {
     NotificationTest {
-        node: MemoryNode::new("a", SimRuntime::new(0).shared()),
+        node: MemoryNode::new("a", SimRuntime::new(0).to_runtime()),
         orders: Resource::new("orders").unwrap(),
         token: Token::from_bytes(*b"t").unwrap(),
     }
@@ -114,7 +114,7 @@ fn crash_or_disconnect_ends_streams_after_unread_notifications() {
         let mut stream = fixture.subscribe();
         fixture.acquire_and_release();
         end(&fixture.node);
-        assert_eq!(fixture.node.subscriptions(&fixture.orders), 0);
+        assert_eq!(fixture.node.subscription_count(&fixture.orders), 0);
         fixture.node.restart();
         let mut later = fixture.subscribe();
         assert_eq!(fixture.acquire_and_release(), Vote::granted());
@@ -149,7 +149,7 @@ fn a_hung_node_subscribes_later_unless_the_caller_has_gone() {
         2,
         "both requests had been sent"
     );
-    assert_eq!(fixture.node.subscriptions(&fixture.orders), 1);
+    assert_eq!(fixture.node.subscription_count(&fixture.orders), 1);
     let mut stream = waiting.now_or_never().unwrap().unwrap();
     fixture.acquire();
     fixture.node.hang();
@@ -188,7 +188,7 @@ fn disabling_notifications_ends_all_streams() {
     let fixture = fixture();
     let streams = [fixture.subscribe(), fixture.subscribe()];
     drop(fixture.subscribe());
-    assert_eq!(fixture.node.subscriptions(&fixture.orders), 2);
+    assert_eq!(fixture.node.subscription_count(&fixture.orders), 2);
     fixture.node.disable(Capability::Notifications);
     for mut stream in streams {
         assert_eq!(read(&mut stream), (vec![], true));
@@ -241,7 +241,7 @@ fn a_repeated_request_subscribes_once_and_not_after_the_subscriber_has_gone() {
             .node
             .add_subscriber(&fixture.orders, None, handle.clone());
         call.now_or_never().unwrap().unwrap();
-        fixture.node.subscriptions(&fixture.orders)
+        fixture.node.subscription_count(&fixture.orders)
     };
     assert_eq!([subscribe(), subscribe()], [1, 1]);
     fixture.node.unsubscribe(&fixture.orders, &handle);
@@ -254,7 +254,7 @@ struct ReentrantWaker(MemoryNode, Resource);
 
 impl std::task::Wake for ReentrantWaker {
     fn wake(self: Arc<Self>) {
-        let _ = self.0.subscriptions(&self.1);
+        let _ = self.0.subscription_count(&self.1);
         drop(self.0.subscribe_to(&self.1, None).now_or_never());
     }
 }

@@ -19,7 +19,7 @@ struct MemoryNodeTest {
 
 fn fixture() -> MemoryNodeTest {
     let sim = SimRuntime::new(0);
-    let node = MemoryNode::new("a", sim.shared());
+    let node = MemoryNode::new("a", sim.to_runtime());
     let resource = Resource::new("r").unwrap();
     MemoryNodeTest {
         sim,
@@ -141,7 +141,7 @@ fn clock_steps_and_rates_change_when_keys_expire() {
     fixture.node.step_clock_forward(60 * MS);
     let remaining = fixture.node.keys()[0].remaining;
     assert!(remaining > 40 * MS && remaining <= 41 * MS, "{remaining:?}");
-    fixture.node.clock_rate(2.0);
+    fixture.node.set_clock_rate(2.0);
     let remaining = fixture.node.keys()[0].remaining;
     assert!(remaining > 20 * MS && remaining <= 21 * MS, "{remaining:?}");
     fixture.node.step_clock_back(1000 * MS);

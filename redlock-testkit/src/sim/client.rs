@@ -36,7 +36,7 @@ impl SimClient {
     ///
     /// Panics if `rate` is negative, infinite or NaN.
     #[track_caller]
-    pub fn clock_rate(&self, rate: f64) {
+    pub fn set_clock_rate(&self, rate: f64) {
         let rate = ClockRate::new(rate);
         self.executor.state().set_rate(self.id, rate);
     }
@@ -50,7 +50,7 @@ impl SimClient {
     /// Suspends all of this process's tasks for the given duration while its clock keeps running,
     /// like `SIGSTOP` or a long garbage collection pause.
     pub fn freeze(&self, duration: Duration) {
-        let until = self.executor.state().now().after(duration);
+        let until = self.executor.state().now().saturating_add(duration);
         self.executor.freeze(self.id, until);
     }
 
@@ -97,13 +97,17 @@ impl SimClient {
     ///
     /// Dropping the future cancels the timer.
     pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static + use<> {
-        let deadline = self.executor.state().client_now(self.id).after(duration);
+        let deadline = self
+            .executor
+            .state()
+            .client_now(self.id)
+            .saturating_add(duration);
         SimSleep::new(&self.executor, self.id, deadline)
     }
 
     /// Returns this process as a trait object that can be passed to builders.
     #[must_use]
-    pub fn shared(&self) -> Arc<dyn Runtime> {
+    pub fn to_runtime(&self) -> Arc<dyn Runtime> {
         Arc::new(self.clone())
     }
 
@@ -135,7 +139,7 @@ impl Runtime for SimClient {
     }
 
     fn wall_clock(&self) -> std::time::SystemTime {
-        std::time::UNIX_EPOCH + self.executor.state().now().since(Moment::ORIGIN)
+        std::time::UNIX_EPOCH + self.executor.state().now().duration_since(Moment::ORIGIN)
     }
 
     fn process_name(&self) -> String {

@@ -28,7 +28,7 @@ use crate::memory::MemoryNode;
 /// let client = sim.client();
 /// let redlock = Redlock::builder()
 ///     .nodes(cluster.links())
-///     .runtime(client.shared())
+///     .runtime(client.to_runtime())
 ///     .random(SimRandom::new(sim.random().next_u64())) // makes the run reproducible
 ///     .build()?;
 ///
@@ -56,7 +56,7 @@ impl SimCluster {
     /// `node-1`, `node-2` and so on.
     #[must_use]
     pub fn new(sim: &SimRuntime, nodes: usize) -> Self {
-        let node = |number| MemoryNode::new(format!("node-{number}"), sim.shared());
+        let node = |number| MemoryNode::new(format!("node-{number}"), sim.to_runtime());
         Self {
             sim: sim.clone(),
             nodes: (1..=nodes).map(node).collect(),

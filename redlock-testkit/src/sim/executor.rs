@@ -85,7 +85,7 @@ impl Executor {
 
     /// Polls one task, or runs one event. `main` is the task that the caller polls itself.
     pub(super) fn step(&self, main: Option<TaskId>) -> Step {
-        self.step_until(main, Moment::at(std::time::Duration::MAX))
+        self.step_until(main, Moment::from_duration(std::time::Duration::MAX))
     }
 
     /// Like [`step`](Self::step), but runs no event after `deadline`.
@@ -148,7 +148,7 @@ impl Executor {
             && self.random.chance(probability)
         {
             let stall = self.random.between(std::time::Duration::ZERO, max_stall);
-            let deadline = state.now().after(stall);
+            let deadline = state.now().saturating_add(stall);
             state.move_to(deadline);
             state.stalled += stall;
         }

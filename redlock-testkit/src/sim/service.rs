@@ -15,7 +15,7 @@ pub(super) struct Service {
 impl Service {
     /// Accepts a request that arrives now, and returns when it is executed.
     pub(super) fn accept(&mut self, now: Moment) -> Moment {
-        self.busy_until = self.busy_until.max(now).after(self.duration);
+        self.busy_until = self.busy_until.max(now).saturating_add(self.duration);
         self.busy_until
     }
 }

@@ -76,7 +76,7 @@ struct ClientState {
 
 impl SimState {
     pub(super) fn new() -> Self {
-        let now = Moment::at(START);
+        let now = Moment::from_duration(START);
         let mut state = Self {
             now,
             steps: 0,
@@ -104,7 +104,7 @@ impl SimState {
         self.steps += 1;
         if !self.step_time.is_zero() {
             let elapsed = random.between(Duration::ZERO, self.step_time);
-            self.now = self.now.after(elapsed);
+            self.now = self.now.saturating_add(elapsed);
         }
         let now = u64::try_from(self.now.since_origin().as_nanos()).unwrap_or(u64::MAX);
         self.log.hash_numbers([kind as u64, id, now]);
@@ -118,7 +118,7 @@ impl SimState {
         random: &SimRandom,
         event: Event,
     ) -> Result<EventKey, Event> {
-        if self.closed || at >= Moment::at(NEVER) {
+        if self.closed || at >= Moment::from_duration(NEVER) {
             return Err(event);
         }
         self.event_count += 1;
@@ -183,7 +183,7 @@ impl SimState {
     /// Reads a client's clock.
     pub(super) fn client_now(&self, client: ClientId) -> Moment {
         let reading = self.clients[client].clock.read(self.now);
-        Moment::at(Duration::from_nanos(reading.nanos()))
+        Moment::from_duration(Duration::from_nanos(reading.nanos()))
     }
 
     /// Returns the true time at which a client's clock reaches `moment`.

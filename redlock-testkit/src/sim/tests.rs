@@ -48,10 +48,10 @@ fn the_clock_jumps_to_the_next_timer() {
     sim.block_on(async {
         futures::future::select(pin!(long), pin!(short)).await;
     });
-    assert_eq!(sim.now().since(start), 5 * MS);
+    assert_eq!(sim.now().duration_since(start), 5 * MS);
     sim.run_until_idle();
     assert_eq!(
-        sim.now().since(start),
+        sim.now().duration_since(start),
         5 * MS,
         "dropping a timer cancels it"
     );
@@ -64,13 +64,13 @@ fn advance_runs_exactly_the_events_until_its_end() {
     let start = sim.now();
     for at in [1, 10, 11] {
         let fired = Arc::clone(&fired);
-        sim.at(start.after(at * MS), move || {
+        sim.at(start.saturating_add(at * MS), move || {
             fired.fetch_add(1, Ordering::Relaxed);
         });
     }
     sim.advance(10 * MS);
     assert_eq!(fired.load(Ordering::Relaxed), 2);
-    assert_eq!(sim.now().since(start), 10 * MS);
+    assert_eq!(sim.now().duration_since(start), 10 * MS);
 }
 
 #[test]
@@ -87,7 +87,10 @@ fn a_frozen_client_pauses_while_others_continue() {
         client
             .spawn(async move {
                 timer.await;
-                woken.lock().unwrap().push((name, sim.now().since(start)));
+                woken
+                    .lock()
+                    .unwrap()
+                    .push((name, sim.now().duration_since(start)));
             })
             .unwrap();
     }
@@ -106,19 +109,19 @@ fn each_client_has_its_own_clock() {
     let sim = SimRuntime::new(0);
     let fast = sim.client();
     let slow = sim.client();
-    fast.clock_rate(2.0);
-    slow.clock_rate(0.5);
+    fast.set_clock_rate(2.0);
+    slow.set_clock_rate(0.5);
     let start = [fast.now(), slow.now()];
     let true_start = sim.now();
     assert_ne!(start[0], start[1]);
     sim.block_on(fast.sleep(10 * MS));
-    assert_eq!(sim.now().since(true_start), 5 * MS);
+    assert_eq!(sim.now().duration_since(true_start), 5 * MS);
     sim.block_on(slow.sleep(10 * MS));
-    assert_eq!(sim.now().since(true_start), 25 * MS);
-    assert_eq!(fast.now().since(start[0]), 50 * MS);
+    assert_eq!(sim.now().duration_since(true_start), 25 * MS);
+    assert_eq!(fast.now().duration_since(start[0]), 50 * MS);
     assert_eq!(
-        slow.true_time(start[1].after(10 * MS)),
-        true_start.after(20 * MS)
+        slow.true_time(start[1].saturating_add(10 * MS)),
+        true_start.saturating_add(20 * MS)
     );
 }
 
@@ -126,7 +129,7 @@ fn each_client_has_its_own_clock() {
 fn no_timer_fires_on_a_stopped_clock() {
     let sim = SimRuntime::new(0);
     let client = sim.client();
-    client.clock_rate(0.0);
+    client.set_clock_rate(0.0);
     let woken: Arc<AtomicU32> = Arc::default();
     let count = Arc::clone(&woken);
     let timer = client.sleep(10 * MS);
@@ -147,11 +150,11 @@ fn no_timer_fires_on_a_stopped_clock() {
 fn invalid_clock_rates_panic() {
     let sim = SimRuntime::new(0);
     let client = sim.client();
-    let node = MemoryNode::new("n", sim.shared());
+    let node = MemoryNode::new("n", sim.to_runtime());
     for rate in [-1.0, f64::NEG_INFINITY, f64::INFINITY, f64::NAN] {
         let set: [Box<dyn Fn()>; 2] = [
-            Box::new(|| client.clock_rate(rate)),
-            Box::new(|| node.clock_rate(rate)),
+            Box::new(|| client.set_clock_rate(rate)),
+            Box::new(|| node.set_clock_rate(rate)),
         ];
         for set in set {
             let panic = catch_unwind(AssertUnwindSafe(set)).unwrap_err();
@@ -163,7 +166,10 @@ fn invalid_clock_rates_panic() {
     let start = sim.now();
     sim.advance(10 * MS);
     assert_eq!(
-        (client.now().since(reading), sim.now().since(start)),
+        (
+            client.now().duration_since(reading),
+            sim.now().duration_since(start)
+        ),
         (10 * MS, 10 * MS)
     );
 }
@@ -180,10 +186,10 @@ fn a_jump_of_the_clock_does_not_change_timers() {
             .is_none()
     );
     client.step_clock_forward(15 * MS);
-    assert_eq!(client.now().since(reading), 15 * MS);
+    assert_eq!(client.now().duration_since(reading), 15 * MS);
     sim.block_on(timer);
-    assert_eq!(sim.now().since(start), 20 * MS);
-    assert_eq!(client.now().since(reading), 35 * MS);
+    assert_eq!(sim.now().duration_since(start), 20 * MS);
+    assert_eq!(client.now().duration_since(reading), 35 * MS);
 }
 
 #[test]
@@ -217,7 +223,7 @@ fn steps_take_the_configured_time() {
     sim.step_time(MS);
     let start = sim.now();
     sim.block_on(async {});
-    let elapsed = sim.now().since(start);
+    let elapsed = sim.now().duration_since(start);
     assert!(elapsed > Duration::ZERO && elapsed <= MS);
 }
 
@@ -230,11 +236,11 @@ fn waiting_without_a_timer_panics() {
 #[test]
 fn a_timer_in_the_distant_future_never_fires() {
     let sim = SimRuntime::new(0);
-    let shared = sim.shared();
-    sim.spawn(shared.sleep_until(Moment::at(Duration::MAX)))
+    let shared = sim.to_runtime();
+    sim.spawn(shared.sleep_until(Moment::from_duration(Duration::MAX)))
         .unwrap();
     sim.run_until_idle();
-    assert!(sim.now() < Moment::at(Duration::from_secs(3601)));
+    assert!(sim.now() < Moment::from_duration(Duration::from_secs(3601)));
     sim.shutdown();
 }
 
@@ -276,7 +282,7 @@ fn fencing_works_over_the_simulated_network() {
         let client = sim.client();
         Redlock::builder()
             .nodes(cluster.links())
-            .runtime(client.shared())
+            .runtime(client.to_runtime())
             .build()
     };
     let lock = redlock().unwrap().lock("r").fenced();
@@ -314,5 +320,5 @@ fn a_task_of_a_frozen_client_does_not_make_advance_run_for_longer() {
     frozen.spawn(async {}).unwrap();
     let start = sim.now();
     sim.advance(MS);
-    assert_eq!(sim.now().since(start), MS);
+    assert_eq!(sim.now().duration_since(start), MS);
 }

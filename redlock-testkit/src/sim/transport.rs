@@ -180,7 +180,7 @@ impl Transport {
     fn fail<T: Send + 'static>(&self, reply: ReplySender<T>, error: NodeError) {
         let max_delay = self.network().max_latency / 4;
         let after = self.sim.random().between(Duration::ZERO, max_delay);
-        self.sim.at(self.sim.now().after(after), move || {
+        self.sim.at(self.sim.now().saturating_add(after), move || {
             drop(reply.send(Err(error)))
         });
     }
@@ -216,7 +216,11 @@ impl Transport {
             connections.resize(connection + 1, [Moment::ORIGIN; 3]);
         }
         let last = &mut connections[connection][kind as usize];
-        let arrival = self.sim.now().after(latency).max(last.after(NANOSECOND));
+        let arrival = self
+            .sim
+            .now()
+            .saturating_add(latency)
+            .max(last.saturating_add(NANOSECOND));
         *last = arrival;
         arrival
     }

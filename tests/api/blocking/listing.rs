@@ -26,7 +26,7 @@ fn setup() -> Setup {
     let delays = SimRuntime::new(1);
     let node = |label| {
         let node = MemoryNode::new(label, Arc::clone(&runtime));
-        Arc::new(FaultyNode::with_runtime(node, delays.shared()))
+        Arc::new(FaultyNode::with_runtime(node, delays.to_runtime()))
     };
     let nodes: Vec<_> = ["a", "b", "c"].map(node).into();
     let builder = redlock_core::Redlock::builder()

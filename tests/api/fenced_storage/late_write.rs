@@ -53,7 +53,7 @@ pub(super) fn late_write(seed: u64, store: impl Store) -> Outcome {
         let process = sim.client();
         let redlock = Redlock::builder()
             .nodes(cluster.links())
-            .runtime(process.shared());
+            .runtime(process.to_runtime());
         let redlock = redlock.build().unwrap();
         let clock = process.clone();
         let store = Arc::clone(&store);

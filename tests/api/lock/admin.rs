@@ -345,7 +345,7 @@ async fn a_node_without_admin_support_is_an_error_of_this_node_only() {
 fn without_a_runtime_no_request_is_sent() {
     let runtime = redlock_testkit::SimRuntime::new(1);
     let redlock = Redlock::builder()
-        .node(MemoryNode::new("a", runtime.shared()))
+        .node(MemoryNode::new("a", runtime.to_runtime()))
         .build()
         .unwrap();
     assert!(matches!(

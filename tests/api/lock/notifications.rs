@@ -34,7 +34,7 @@ async fn a_release_wakes_a_waiter_of_another_client() {
     let next = waiting.await.unwrap().unwrap();
     assert!(start.elapsed() < 310 * MS, "{:?}", start.elapsed());
     assert!(
-        nodes.memory(0).subscriptions(&resource("r")) == 0,
+        nodes.memory(0).subscription_count(&resource("r")) == 0,
         "the subscription has not ended"
     );
     next.release().await;
@@ -263,7 +263,7 @@ async fn nodes_whose_subscriptions_fail_do_not_delay_waiters() {
         .timeout(SECOND)
         .await
         .unwrap();
-    let took = TokioRuntime::new().now().since(start);
+    let took = TokioRuntime::new().now().duration_since(start);
     assert!(took <= 405 * MS, "{took:?}");
     drop(guard);
 }

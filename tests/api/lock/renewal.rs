@@ -476,11 +476,12 @@ impl SuspendableRuntime {
 
 impl Runtime for SuspendableRuntime {
     fn now(&self) -> Moment {
-        self.timers.now().after(self.suspended())
+        self.timers.now().saturating_add(self.suspended())
     }
 
     fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()> {
-        self.timers.sleep_until(deadline.before(self.suspended()))
+        self.timers
+            .sleep_until(deadline.saturating_sub(self.suspended()))
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {

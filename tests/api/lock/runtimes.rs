@@ -173,7 +173,7 @@ fn a_timer_of_an_idle_runtime_wakes_a_task_on_another_runtime() {
     let clock = TokioRuntime::new();
     let mut timer = {
         let _inside = second.enter();
-        clock.sleep_until(clock.now().after(SECOND))
+        clock.sleep_until(clock.now().saturating_add(SECOND))
     };
     begin(&second, &mut timer);
     let limit = || tokio::time::sleep(2 * SECOND);

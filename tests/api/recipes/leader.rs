@@ -118,7 +118,7 @@ async fn observers_see_each_leader_that_lasts() {
     let leader = changes.next().await.unwrap().unwrap();
     let process_id = format!("/{}", std::process::id());
     assert!(leader.name().unwrap().ends_with(&process_id), "{leader}");
-    assert!(leader.since().is_some());
+    assert!(leader.acquired_at().is_some());
 }
 
 #[tokio::test(start_paused = true)]

@@ -250,7 +250,7 @@ async fn tasks_of_a_process_are_served_in_order_and_one_of_them_waits_at_the_nod
         }));
         sleep(MS).await;
     }
-    let subscribers = nodes.memory(0).subscriptions(guards[0].resource());
+    let subscribers = nodes.memory(0).subscription_count(guards[0].resource());
     assert_eq!(subscribers, 1);
     drop(guards);
     join_all(tasks).await;

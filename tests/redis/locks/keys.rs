@@ -1,5 +1,5 @@
-//! The keys that `docs/redis-admin.md` lists as stable. If one changes, clients of different versions
-//! no longer exclude each other.
+//! The keys that `docs/redis-admin.md` lists as stable. If one changes, clients of different
+//! versions no longer exclude each other.
 
 use std::time::{Duration, UNIX_EPOCH};
 

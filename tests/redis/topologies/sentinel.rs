@@ -133,7 +133,7 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept(adapter: Adapt
 }
 
 each_adapter!(the_master_is_found_although_sentinels_hang_or_are_dead);
-/// The unit tests of `Sentinels` check how long the lookup takes, in virtual time.
+/// The unit tests of `SentinelConnector` check how long the lookup takes, in virtual time.
 async fn the_master_is_found_although_sentinels_hang_or_are_dead(adapter: Adapter) {
     let mut deployment = Sentinel::start(0, 5).unwrap();
     deployment.sentinels()[0].stop();

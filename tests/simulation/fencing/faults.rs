@@ -16,17 +16,19 @@ pub(super) fn schedule(
 ) {
     let random = sim.random();
     for _ in 0..random.below(20) {
-        let start = sim.now().after(random.between(Duration::ZERO, ttl * 15));
+        let start = sim
+            .now()
+            .saturating_add(random.between(Duration::ZERO, ttl * 15));
         let duration = random.between(Duration::ZERO, ttl * 2);
         let node = cluster.nodes()[index(random, cluster.nodes().len())].clone();
         let client = clients[index(random, clients.len())].clone();
         let jump = clock_jump(random, ttl);
         let rate = clock_rate(random);
-        let end = start.after(duration);
+        let end = start.saturating_add(duration);
         match random.below(9) {
             0 => sim.at(start, move || node.step_clock_forward(jump)),
             1 => sim.at(start, move || node.step_clock_back(jump)),
-            2 => sim.at(start, move || node.clock_rate(rate)),
+            2 => sim.at(start, move || node.set_clock_rate(rate)),
             3 => between(
                 sim,
                 node,
@@ -42,12 +44,14 @@ pub(super) fn schedule(
             5 => sim.at(start, move || node.evict(&named("r"))),
             6 => sim.at(start, move || client.freeze(duration)),
             7 => sim.at(start, move || client.step_clock_forward(duration)),
-            _ => sim.at(start, move || client.clock_rate(rate)),
+            _ => sim.at(start, move || client.set_clock_rate(rate)),
         }
     }
     if counters == FenceCounters::Lost {
         for _ in 0..4 {
-            let start = sim.now().after(random.between(Duration::ZERO, ttl * 15));
+            let start = sim
+                .now()
+                .saturating_add(random.between(Duration::ZERO, ttl * 15));
             let node = cluster.nodes()[index(random, cluster.nodes().len())].clone();
             sim.at(start, move || {
                 node.step_clock_back(MS * 1000 * 3600);
@@ -75,7 +79,9 @@ pub(super) fn schedule_evictions(sim: &SimRuntime, cluster: &SimCluster, ttl: Du
     let random = sim.random();
     for _ in 0..400 {
         let node = cluster.nodes()[index(random, cluster.nodes().len())].clone();
-        let at = sim.now().after(random.between(Duration::ZERO, ttl * 15));
+        let at = sim
+            .now()
+            .saturating_add(random.between(Duration::ZERO, ttl * 15));
         sim.at(at, move || node.evict(&named("r")));
     }
 }

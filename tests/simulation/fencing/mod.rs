@@ -82,7 +82,7 @@ pub(crate) fn run(recorder: &Recorder, counters: FenceCounters) {
     } else {
         slow_network(random, ttl)
     });
-    let history = History::new(sim.shared());
+    let history = History::new(sim.to_runtime());
     let resource = ProtectedResource::new(&sim, &history, ttl * 2);
     let clients: Vec<SimClient> = (0..2 + index(random, 3)).map(|_| sim.client()).collect();
     faults::schedule(&sim, &cluster, &clients, ttl, counters);
@@ -100,7 +100,7 @@ pub(crate) fn run(recorder: &Recorder, counters: FenceCounters) {
                 .retry(Retry::none())
                 .renewal(Renewal::off())
                 .random(Arc::new(SimRandom::new(random.next_u64())))
-                .runtime(client.shared())
+                .runtime(client.to_runtime())
                 .build()
                 .expect("the settings are valid"),
             sim: sim.clone(),

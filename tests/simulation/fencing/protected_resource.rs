@@ -108,14 +108,14 @@ impl ProtectedResource {
     ) -> T {
         let (sender, reply) = oneshot::channel();
         let resource = self.clone();
-        let arrival = self.sim.now().after(self.latency());
+        let arrival = self.sim.now().saturating_add(self.latency());
         self.sim.at(arrival, move || {
             let mut state = resource
                 .state
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner);
             let result = request(&mut state, &resource.history);
-            let arrival = resource.sim.now().after(resource.latency());
+            let arrival = resource.sim.now().saturating_add(resource.latency());
             // The caller may have dropped its future.
             resource.sim.at(arrival, move || drop(sender.send(result)));
         });

@@ -23,7 +23,7 @@ impl FreezeLog {
         let freezes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let overlap = |&(frozen, start, end): &(usize, Moment, Moment)| {
             if frozen == client {
-                end.min(to).since(start.max(from))
+                end.min(to).duration_since(start.max(from))
             } else {
                 Duration::ZERO
             }
@@ -60,9 +60,9 @@ pub(crate) fn schedule(
     for _ in 0..settings.faults {
         let start = sim
             .now()
-            .after(random.between(Duration::ZERO, settings.horizon));
+            .saturating_add(random.between(Duration::ZERO, settings.horizon));
         let duration = random.between(Duration::ZERO, settings.ttl);
-        let end = start.after(duration);
+        let end = start.saturating_add(duration);
         let node = cluster.nodes()[index(random, settings.nodes)].clone();
         let number = index(random, settings.clients);
         let (client, links) = clients[number].clone();
@@ -77,7 +77,7 @@ pub(crate) fn schedule(
                 at(start, Box::new(move || node.hang()));
                 // Keep the hang short, or all queued requests would be obsolete when the node
                 // resumes.
-                sim.at(start.after(duration / 2), move || hung.resume());
+                sim.at(start.saturating_add(duration / 2), move || hung.resume());
             }
             2 if !settings.calls_return() => {
                 let link = links[index(random, settings.nodes)].clone();
@@ -90,7 +90,7 @@ pub(crate) fn schedule(
                 let sim = sim.clone();
                 let freeze = move || {
                     // This may be later than `start`, because another client has stalled.
-                    freezes.add(number, sim.now(), sim.now().after(duration));
+                    freezes.add(number, sim.now(), sim.now().saturating_add(duration));
                     client.freeze(duration);
                 };
                 at(start, Box::new(freeze));
@@ -113,7 +113,7 @@ fn break_assumption(
     for _ in 0..3 {
         let at = sim
             .now()
-            .after(random.between(Duration::ZERO, settings.horizon));
+            .saturating_add(random.between(Duration::ZERO, settings.horizon));
         let nodes = cluster.nodes().to_vec();
         let ttl = settings.ttl;
         sim.at(at, move || {
@@ -124,7 +124,7 @@ fn break_assumption(
                         node.crash_with_data_loss();
                         node.restart();
                     }
-                    BrokenAssumption::SmallDrift => node.clock_rate(1.3),
+                    BrokenAssumption::SmallDrift => node.set_clock_rate(1.3),
                     // Nothing to schedule: the links are already set up to refuse releases.
                     BrokenAssumption::ReleasesAreExecuted => {}
                 }

@@ -80,7 +80,7 @@ impl Fleet {
         let random = Arc::new(SimRandom::new(self.sim.random().next_u64()));
         Redlock::builder()
             .nodes(links)
-            .runtime(self.sim.shared())
+            .runtime(self.sim.to_runtime())
             .random(random)
     }
 
@@ -131,7 +131,7 @@ impl Fleet {
         let start = self.sim.now();
         let limit = self.sim.sleep(60 * SECOND).boxed();
         self.sim.block_on(select(Box::pin(future), limit));
-        self.sim.now().since(start)
+        self.sim.now().duration_since(start)
     }
 }
 

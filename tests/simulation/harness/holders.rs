@@ -73,7 +73,7 @@ impl Holders {
             for hold in holds.iter_mut() {
                 // The holder's clock may be fast.
                 let remaining = hold.signal.remaining().mul_f64(1.0 - CLOCK_ERROR);
-                hold.promised_until = hold.promised_until.max(now.after(remaining));
+                hold.promised_until = hold.promised_until.max(now.saturating_add(remaining));
             }
             holds.retain(|hold| hold.is_held(now) || hold.early_loss(now).is_some());
             !holds.is_empty()

@@ -63,7 +63,7 @@ impl Settings {
             .renewal(self.renewal)
             .grace(self.grace)
             .max_hold(self.max_hold)
-            .runtime(client.shared())
+            .runtime(client.to_runtime())
     }
 
     /// A scenario with any faults that the lock is designed to tolerate.

@@ -115,7 +115,7 @@ fn run(recorder: &Recorder, contest: Contest, failure: Failure) {
 /// Takes turns with the others. The first holder after the time `keep_from` keeps the lock.
 fn compete(fleet: &Fleet, lock: Lock, keep_from: Duration, holders: Log<Guard>) {
     let sim = fleet.sim.clone();
-    let keep_from = sim.now().after(keep_from);
+    let keep_from = sim.now().saturating_add(keep_from);
     fleet.spawn(async move {
         while let Ok(guard) = lock.clone().await {
             if sim.now() >= keep_from {

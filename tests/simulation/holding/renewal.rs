@@ -174,7 +174,7 @@ impl Conditions {
             .nodes(cluster.links())
             .ttl(self.ttl)
             .random(Arc::new(SimRandom::new(seed)))
-            .runtime(client.shared());
+            .runtime(client.to_runtime());
         if let Some(node_timeout) = self.node_timeout {
             builder = builder.node_timeout(node_timeout);
         }

@@ -24,7 +24,7 @@ fn the_lock_survives_clients_that_keep_trying() {
                     !matches!(lock.try_acquire().await, Ok(Some(_))),
                     "the lock was lost"
                 );
-                let took = sim.now().since(started);
+                let took = sim.now().duration_since(started);
                 assert!(took < 3 * SECOND, "a try took {took:?}");
             });
             fleet

@@ -46,7 +46,7 @@ impl CancellationTest {
             .nodes(cluster.links())
             .ttl(TTL)
             .retry(Retry::fixed(5 * MS).attempts(4).unwrap())
-            .runtime(client.shared())
+            .runtime(client.to_runtime())
             .random(Arc::new(SimRandom::new(seed)))
             .build()
             .unwrap();
@@ -111,7 +111,7 @@ impl CancellationTest {
             self.sim.sleep(30 * MS).await;
             assert!(self.redlock.flush(FLUSH_LIMIT).await);
         });
-        let took = self.sim.now().since(start);
+        let took = self.sim.now().duration_since(start);
         assert!(took < 100 * MS, "cleanup took {took:?}");
         self.keys() == 0
     }

@@ -52,7 +52,7 @@ impl ClientWorkload {
         let mut body = pin!(body);
         let limit = lease
             .valid_until()
-            .map(|until| until.after(self.settings.max_hold));
+            .map(|until| until.saturating_add(self.settings.max_hold));
         poll_fn(|cx| {
             self.invariants
                 .body_polled(self.number, lease.resource(), lease.token());
@@ -134,7 +134,7 @@ impl ClientWorkload {
         self.sim
             .log(format_args!("client {} ends {name}", self.number));
         let now = self.sim.now();
-        let took = self.sim.now().since(start);
+        let took = self.sim.now().duration_since(start);
         let steps = u32::try_from(self.sim.steps() - steps).unwrap_or(u32::MAX);
         let paused = self.sim.stalled() - stalled
             + self.freezes.frozen(self.number, start, now)

@@ -71,7 +71,7 @@ impl Invariants {
                 resource: lease.resource().clone(),
                 token: lease.token().clone(),
                 signal: guard.loss_signal(),
-                started: until.before(self.validity(lease.ttl())),
+                started: until.saturating_sub(self.validity(lease.ttl())),
                 acquired,
                 min_hold,
                 until,
@@ -155,7 +155,7 @@ impl Invariants {
             reservations.retain(|reservation| reservation.number != number);
             let min_hold = hold.min_hold.min(self.validity(ttl(self.settings.ttl)));
             if end == HoldEnd::Released && !min_hold.is_zero() && self.settings.checks_nodes {
-                let until = hold.client.true_time(hold.started.after(min_hold));
+                let until = hold.client.true_time(hold.started.saturating_add(min_hold));
                 reservations.push(hold.reservation(number, until, "within the minimum hold time"));
             }
         });
@@ -206,7 +206,7 @@ impl Invariants {
                     format!("client {client} runs its body while client {other} holds {resource}"),
                 ));
             }
-            let until = self.sim.now().after(kept_for);
+            let until = self.sim.now().saturating_add(kept_for);
             let is_held = !self.settings.checks_nodes || self.is_kept(resource, token, until);
             (!is_held).then(|| {
                 Violation::new(
@@ -258,7 +258,7 @@ impl Invariants {
                 }
                 continue;
             }
-            hold.until = hold.client.now().after(remaining);
+            hold.until = hold.client.now().saturating_add(remaining);
             if hold.invalid_since.is_some() {
                 // Another client may have held it meanwhile.
                 return Some(Violation::new(
@@ -266,7 +266,7 @@ impl Invariants {
                     format!("client {client}'s lock of {resource} became valid again"),
                 ));
             }
-            if hold.until > hold.acquired.after(self.settings.max_hold) {
+            if hold.until > hold.acquired.saturating_add(self.settings.max_hold) {
                 return Some(Violation::new(
                     Kind::WrongValidity,
                     format!("client {client} holds {resource} for longer than `max_hold`"),
@@ -297,7 +297,7 @@ impl Invariants {
         let until = hold
             .client
             .true_time(hold.until)
-            .after(self.reliable_grace());
+            .saturating_add(self.reliable_grace());
         self.is_kept(&hold.resource, &hold.token, until)
     }
 
@@ -316,7 +316,7 @@ impl Invariants {
         }
         let until = now
             .min(hold.client.true_time(hold.until))
-            .after(self.reliable_grace());
+            .saturating_add(self.reliable_grace());
         Some(hold.reservation(number, until, "within the grace"))
     }
 
@@ -338,10 +338,10 @@ impl Invariants {
         }
         let until = hold.client.true_time(hold.until);
         let due = invalid_since.min(until.max(hold.client.true_time(hold.acquired)));
-        let paused = freezes.frozen(hold.client_number, due.before(LEAD), now)
+        let paused = freezes.frozen(hold.client_number, due.saturating_sub(LEAD), now)
             + (self.sim.stalled() - hold.stalled)
             + self.settings.step_time * STEPS;
-        now.since(due) > paused
+        now.duration_since(due) > paused
     }
 
     fn validity(&self, ttl: Ttl) -> Duration {

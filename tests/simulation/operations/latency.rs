@@ -14,7 +14,7 @@ fn a_hung_minority_costs_no_time() {
             .nodes(cluster.links())
             .ttl(Duration::from_secs(10))
             .node_timeout(Duration::from_secs(2))
-            .runtime(sim.client().shared())
+            .runtime(sim.client().to_runtime())
             .build()
             .unwrap();
         for _ in 0..2 {
@@ -23,7 +23,7 @@ fn a_hung_minority_costs_no_time() {
         // Messages that would arrive at the same time are a nanosecond apart.
         let round_trip = Network::default().max_latency * 2 + Duration::from_nanos(10);
         let expect_round_trip = |what: &str, start| {
-            let took = sim.now().since(start);
+            let took = sim.now().duration_since(start);
             assert!(took <= round_trip, "{what} took {took:?}");
         };
         sim.block_on(async {
@@ -38,7 +38,7 @@ fn a_hung_minority_costs_no_time() {
             expect_round_trip("releasing", start);
             let start = sim.now();
             redlock.lock("r").run(async |_| ()).await.unwrap();
-            assert!(sim.now().since(start) <= round_trip * 2);
+            assert!(sim.now().duration_since(start) <= round_trip * 2);
         });
     });
     scenario.run(300);

@@ -55,7 +55,7 @@ impl SimRun {
         let cluster = SimCluster::new(&sim, settings.nodes);
         cluster.network(settings.network);
         for node in cluster.nodes() {
-            node.clock_rate(clock_rate(random, settings.clock_error));
+            node.set_clock_rate(clock_rate(random, settings.clock_error));
         }
         if settings.broken == Some(BrokenAssumption::NoDataLoss) {
             recorder.nodes_lose_data();
@@ -76,7 +76,7 @@ impl SimRun {
         let mut workloads = Vec::new();
         let mut all_links = Vec::new();
         for (number, (client, links)) in clients.into_iter().enumerate() {
-            client.clock_rate(clock_rate(random, settings.clock_error));
+            client.set_clock_rate(clock_rate(random, settings.clock_error));
             all_links.extend(links.iter().cloned());
             let tokens = Arc::new(TokenLog::new(random.next_u64()));
             let redlock = settings
@@ -113,7 +113,7 @@ impl SimRun {
     }
 
     async fn run_to_end(&self) {
-        let horizon = self.sim.now().after(self.settings.horizon);
+        let horizon = self.sim.now().saturating_add(self.settings.horizon);
         self.for_each_task(|client: ClientWorkload| async move { client.work(horizon).await })
             .await;
         if !matches!(
@@ -167,7 +167,7 @@ impl SimRun {
         for client in &self.clients {
             assert!(client.redlock.flush(FLUSH_LIMIT).await);
         }
-        let took = self.sim.now().since(start);
+        let took = self.sim.now().duration_since(start);
         let steps = u32::try_from(self.sim.steps() - steps).unwrap_or(u32::MAX);
         let limit = self.longest_cleanup() + self.settings.step_time * steps;
         if took > limit {
@@ -208,8 +208,8 @@ impl SimRun {
         } = &*self.settings;
         let now = self.sim.now();
         let frozen = (0..self.clients.len()).map(|client| {
-            let start = now.before(*ttl * 4);
-            self.freezes.frozen(client, start, now.after(*ttl))
+            let start = now.saturating_sub(*ttl * 4);
+            self.freezes.frozen(client, start, now.saturating_add(*ttl))
         });
         let frozen = frozen.max().unwrap_or_default();
         let messages = (network.max_spike + network.max_latency) * 2;
@@ -228,7 +228,7 @@ impl SimRun {
 
 /// The node behind the link. It refuses releases if the scenario requires that.
 fn node(link: SimLink, client: &SimClient, settings: &Settings) -> FaultyNode<SimLink> {
-    let node = FaultyNode::with_runtime(link, client.shared());
+    let node = FaultyNode::with_runtime(link, client.to_runtime());
     if settings.broken == Some(BrokenAssumption::ReleasesAreExecuted) {
         node.set_rule(|kind, _| match kind {
             RequestKind::Release => Fault::Refuse,

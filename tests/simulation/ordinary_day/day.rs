@@ -49,7 +49,7 @@ pub(super) fn run(recorder: &Recorder, usage: Usage, plan: Option<(Event, u64)>)
     let day = Arc::new(Day {
         recorder: recorder.clone(),
         fleet: Fleet::on(sim, if has_three { 3 } else { 1 }, MS),
-        cache: MemoryCache::new(sim.shared()),
+        cache: MemoryCache::new(sim.to_runtime()),
         usage,
         plan,
         state: Mutex::default(),
@@ -60,7 +60,7 @@ pub(super) fn run(recorder: &Recorder, usage: Usage, plan: Option<(Event, u64)>)
         day.start_process();
     }
     let limit = (2 * TIMEOUT).max(5 * usage.ttl());
-    while !day.state().running.is_empty() && sim.now().since(start) < limit {
+    while !day.state().running.is_empty() && sim.now().duration_since(start) < limit {
         sim.advance(SECOND);
     }
     day.state().is_over = true;
@@ -120,7 +120,7 @@ impl Day {
             interceptor: Arc::clone(self),
         };
         let builder = self.fleet.builder_on([first]).nodes(links);
-        let redlock = builder.runtime(client.shared()).build().unwrap();
+        let redlock = builder.runtime(client.to_runtime()).build().unwrap();
         self.state().clients.push(redlock);
         let day = Arc::clone(self);
         let (calls, abort) = abortable(async move {
@@ -165,14 +165,14 @@ impl Day {
         // A computation is never stopped. Its result is only not stored.
         let outlived_lock = state
             .down_at
-            .is_some_and(|down| started < down && down.after(ttl) < sim.now());
+            .is_some_and(|down| started < down && down.saturating_add(ttl) < sim.now());
         if outlived_lock && self.may_lose_locks() && self.usage != Usage::CachedValue {
             self.recorder
                 .fail(Kind::UnreportedLoss, "the work went on without its lock");
         }
         let earlier = state.finished[round].replace((process, sim.now()));
         if let Some((first, finished)) = earlier.filter(|_| self.usage.works_once()) {
-            let before_mark = |moment: Moment| moment < finished.after(5 * MS);
+            let before_mark = |moment: Moment| moment < finished.saturating_add(5 * MS);
             let has_died = state
                 .stopped
                 .iter()
@@ -180,7 +180,7 @@ impl Day {
             // A computation that has lost its lock cannot store its value.
             let was_cut_off = self.usage == Usage::CachedValue
                 && state.down_at.is_some_and(|down| {
-                    before_mark(down) && finished < down.after(ttl + 3 * SECOND)
+                    before_mark(down) && finished < down.saturating_add(ttl + 3 * SECOND)
                 });
             if !has_died && !was_cut_off {
                 self.recorder.fail(
@@ -233,7 +233,9 @@ impl Day {
                 };
                 self.state().is_node_away = true;
                 let day = Arc::clone(self);
-                let back = sim.now().after(random.between(SECOND, 25 * SECOND));
+                let back = sim
+                    .now()
+                    .saturating_add(random.between(SECOND, 25 * SECOND));
                 sim.at(back, move || {
                     resume(&node);
                     day.state().is_node_away = false;
@@ -253,7 +255,7 @@ impl Day {
                 let first = index(random, PROCESSES);
                 for turn in 0..PROCESSES {
                     let day = Arc::clone(self);
-                    let moment = sim.now().after(5 * SECOND * turn as u32);
+                    let moment = sim.now().saturating_add(5 * SECOND * turn as u32);
                     sim.at(moment, move || day.replace((first + turn) % PROCESSES));
                 }
             }
@@ -269,7 +271,7 @@ impl Day {
     }
 
     fn interrupt(&self, stop: fn(&MemoryNode), resume: fn(&MemoryNode), time: Duration) {
-        let end = self.fleet.sim.now().after(time);
+        let end = self.fleet.sim.now().saturating_add(time);
         self.state().free_since = end;
         for node in self.fleet.nodes() {
             let node = node.clone();
@@ -419,7 +421,7 @@ struct Working<'a>(&'a Day, usize);
 impl<'a> Working<'a> {
     fn start(day: &'a Day, process: usize) -> Self {
         let mut state = day.state();
-        let idle = day.fleet.sim.now().since(state.free_since);
+        let idle = day.fleet.sim.now().duration_since(state.free_since);
         // After the TTL, a reservation or the gate of a dead process can add a little.
         let limit = if day.may_lose_locks() {
             day.usage.ttl() + 2 * SECOND

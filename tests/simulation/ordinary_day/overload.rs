@@ -22,7 +22,7 @@ pub(super) fn run(recorder: &Recorder, usage: Usage) {
             .build()
             .unwrap()
     });
-    let cache = MemoryCache::new(sim.shared());
+    let cache = MemoryCache::new(sim.to_runtime());
     let mut number = 0;
     let mut start = |time, successes: &Log<()>| {
         number += 1;
@@ -54,7 +54,7 @@ pub(super) fn run(recorder: &Recorder, usage: Usage) {
     let held = Log::default();
     start(LENGTH - 3 * SECOND, &held);
     let served = Log::default();
-    let end = sim.now().after(LENGTH);
+    let end = sim.now().saturating_add(LENGTH);
     while sim.now() < end {
         sim.advance(sim.random().between(Duration::ZERO, cost));
         start(MS, &served);

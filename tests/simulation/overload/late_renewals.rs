@@ -15,7 +15,7 @@ fn late_renewals_are_not_sent_all_at_once() {
     let in_flight = Log::default();
     let stall = Stall {
         sim: fleet.sim.clone(),
-        time: start.after(2 * SECOND)..start.after(6_500 * MS),
+        time: start.saturating_add(2 * SECOND)..start.saturating_add(6_500 * MS),
         in_flight: in_flight.clone(),
     };
     let guards = hold(&fleet, stall, 3_000);
@@ -62,7 +62,7 @@ impl Interceptor for Stall {
         let now = self.sim.now();
         if self.time.contains(&now) {
             self.in_flight.add(());
-            self.sim.sleep(self.time.end.since(now)).await;
+            self.sim.sleep(self.time.end.duration_since(now)).await;
         }
         link.call(request).await
     }

@@ -206,7 +206,7 @@ impl Client {
         };
         let start = self.fleet.sim.now();
         let results = self.fleet.sim.block_on(join_all((0..calls).map(call)));
-        (results, self.fleet.sim.now().since(start))
+        (results, self.fleet.sim.now().duration_since(start))
     }
 }
 

@@ -76,7 +76,7 @@ fn run(recorder: &Recorder, death_rate: f64) {
     let callers = Arc::new(Mutex::new(Callers::default()));
     let start = |number: usize| {
         let client = sim.client();
-        let builder = fleet.builder(Duration::ZERO).runtime(client.shared());
+        let builder = fleet.builder(Duration::ZERO).runtime(client.to_runtime());
         Process {
             number,
             redlock: builder
@@ -222,7 +222,7 @@ impl Callers {
             if first_blocked.is_some_and(|blocked| blocked <= call.behind) {
                 call.due_since = now;
             }
-            let waited = now.since(call.due_since);
+            let waited = now.duration_since(call.due_since);
             (waited > LIMIT).then(|| {
                 format!("call {number} has waited for {waited:?} beside {unused} unused permits")
             })

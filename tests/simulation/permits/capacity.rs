@@ -137,7 +137,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
     let cluster = SimCluster::new(&sim, settings.nodes);
     cluster.network(settings.network);
     for node in cluster.nodes() {
-        node.clock_rate(clock_rate(random, settings.clock_error));
+        node.set_clock_rate(clock_rate(random, settings.clock_error));
     }
     let clients: Vec<(SimClient, Vec<SimLink>)> = (0..processes)
         .map(|_| (sim.client(), cluster.links()))
@@ -147,7 +147,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
     let redlocks: Vec<Redlock> = clients
         .iter()
         .map(|(client, links)| {
-            client.clock_rate(clock_rate(random, settings.clock_error));
+            client.set_clock_rate(clock_rate(random, settings.clock_error));
             let given = |link: SimLink| Intercepted {
                 link,
                 interceptor: PermitVoting::new(votes, permits),
@@ -172,7 +172,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
             ttl: settings.ttl,
         })
         .collect();
-    let horizon = sim.now().after(settings.horizon);
+    let horizon = sim.now().saturating_add(settings.horizon);
     sim.block_on(async {
         let alarm = recorder.alarm();
         let to_end = async {

@@ -37,7 +37,7 @@ fn a_waiter_that_dies_delays_others_by_two_seconds_at_most() {
             let redlock = builder().build().unwrap();
             let guards = fleet.sim.block_on(holder(&redlock)).unwrap();
             let client = fleet.sim.client();
-            let dying = builder().runtime(client.shared()).build().unwrap();
+            let dying = builder().runtime(client.to_runtime()).build().unwrap();
             client.spawn(waiter(&dying).map(drop)).unwrap();
             fleet.sim.advance(waited);
             client.freeze(3600 * SECOND);
@@ -107,7 +107,7 @@ fn four_clients_keep_64_permits_in_use() {
                 loop {
                     let called = sim.now();
                     let _permit = semaphore.acquire().await.unwrap();
-                    waits.add(sim.now().since(called));
+                    waits.add(sim.now().duration_since(called));
                     sim.sleep(100 * MS).await;
                 }
             });
@@ -198,7 +198,7 @@ fn processes_do_not_stay_lined_up_while_most_permits_are_free() {
                 loop {
                     let called = sim.now();
                     drop(ONE(&redlock).await);
-                    waits.add(sim.now().since(called));
+                    waits.add(sim.now().duration_since(called));
                     sim.sleep(every).await;
                 }
             });

@@ -22,7 +22,7 @@ fn permits_are_in_use_while_all_nodes_work() {
 fn permits_are_in_use_while_nodes_hang_and_crash() {
     check(|sim, cluster| {
         for round in 0..60 {
-            let start = sim.now().after(500 * MS * round);
+            let start = sim.now().saturating_add(500 * MS * round);
             let node = |offset: usize| cluster.nodes()[(round as usize + offset) % 5].clone();
             let hanging = node(0);
             let crashed = node(2);
@@ -32,7 +32,7 @@ fn permits_are_in_use_while_nodes_hang_and_crash() {
             });
             let hanging = node(0);
             let crashed = node(2);
-            sim.at(start.after(300 * MS), move || {
+            sim.at(start.saturating_add(300 * MS), move || {
                 hanging.resume();
                 crashed.restart();
             });
@@ -75,7 +75,7 @@ fn run(seed: u64, hold: Duration, faults: fn(&SimRuntime, &SimCluster)) -> Usage
         let random = Arc::new(SimRandom::new(sim.random().next_u64()));
         let redlock = Redlock::builder()
             .nodes(cluster.links())
-            .runtime(sim.shared());
+            .runtime(sim.to_runtime());
         let semaphore = redlock.random(random).build().unwrap().semaphore("s", 5);
         for _ in 0..8 {
             let clock = sim.clone();
@@ -113,7 +113,7 @@ struct Usage {
 impl Usage {
     /// Adds the time since the last change.
     fn until(&mut self, now: Moment) -> &mut Self {
-        let time = now.since(std::mem::replace(&mut self.changed, now));
+        let time = now.duration_since(std::mem::replace(&mut self.changed, now));
         if self.held.iter().sum::<u32>() == 5 {
             self.all_in_use += time;
         }

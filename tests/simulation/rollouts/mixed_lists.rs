@@ -22,7 +22,7 @@ fn a_try_with_the_longer_list_returns_an_error_for_a_held_lock() {
         let error = new.lock("r").try_acquire().await.unwrap_err();
         assert!(matches!(error, Error::Contended(_)), "{error}");
         assert!(error.is_contended());
-        let took = nodes.sim.now().since(start);
+        let took = nodes.sim.now().duration_since(start);
         assert!((SECOND..6 * SECOND).contains(&took), "{took:?}");
     });
 }

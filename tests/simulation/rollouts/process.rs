@@ -67,7 +67,7 @@ impl Process {
         let client = sim.client();
         let redlock = Redlock::builder()
             .nodes(links.clone())
-            .runtime(client.shared())
+            .runtime(client.to_runtime())
             .random(Arc::new(SimRandom::new(sim.random().next_u64())))
             .ttl(TTL)
             .timeout(60 * SECOND)
@@ -136,14 +136,14 @@ impl Process {
         let Some(guard) = briefly(lock.renewal(Renewal::off())).await? else {
             return Ok("lease, taken");
         };
-        checker.acquired(&guard, self.sim.now().after(guard.remaining()));
+        checker.acquired(&guard, self.sim.now().saturating_add(guard.remaining()));
         drop(guard.into_lease());
         Ok("lease")
     }
 
     async fn minimum_hold(&self, checker: &Checker) -> Result<&'static str, Error> {
         let time = TTL * 9 / 10;
-        let kept_until = self.sim.now().after(time);
+        let kept_until = self.sim.now().saturating_add(time);
         let lock = self.redlock.lock(self.one_of("minimum"));
         let Some(guard) = briefly(lock.min_hold(time)).await? else {
             return Ok("minimum hold, taken");

@@ -94,13 +94,13 @@ fn run(recorder: &Recorder, faults: fn(&Fleet, &[SimClient])) {
     let round: Duration = kinds.iter().map(|kind| kind.turn(hold)).sum();
     let limit = |kind: &ClientKind| kind.time_to_join(hold) + round * 2;
     let began = sim.now();
-    let end = began.after(kinds.iter().map(limit).max().unwrap() * 3 / 2);
+    let end = began.saturating_add(kinds.iter().map(limit).max().unwrap() * 3 / 2);
     while sim.now() < end && !recorder.has_failed() {
         sim.advance(100 * MS);
         let served_at = served_at.lock().unwrap();
         for (number, kind) in kinds.iter().enumerate() {
             let since = served_at.get(&number).map_or(began, |at| began.max(*at));
-            let waited = sim.now().since(since);
+            let waited = sim.now().duration_since(since);
             if waited > limit(kind) {
                 let violation = format!("process {number} starves for {waited:?}: {kind:?}");
                 recorder.fail(Kind::NoProgress, violation);
@@ -157,7 +157,7 @@ fn lock_of(fleet: &Fleet, client: &SimClient, kind: ClientKind) -> Lock {
         fleet.builder_on(links)
     };
     let redlock = builder
-        .runtime(client.shared())
+        .runtime(client.to_runtime())
         .ttl(kind.ttl)
         .node_timeout(kind.node_timeout)
         .retry(Retry::exponential(50 * MS, kind.longest_pause).unwrap())

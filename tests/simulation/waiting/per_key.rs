@@ -85,7 +85,7 @@ fn measure(client: Client) -> Measurement {
         fleet.spawn(async move {
             let arrived = sim.now();
             let guard = client.acquire(lock, &sim).await;
-            latencies.add(sim.now().since(arrived));
+            latencies.add(sim.now().duration_since(arrived));
             sim.sleep(HOLD).await;
             guard.release().await;
         });

@@ -170,14 +170,14 @@ fn a_fleet_that_polls_keeps_most_of_the_rate_of_a_race() {
 #[ignore = "slow"]
 fn newcomers_do_not_starve_polling_waiters_without_a_queue() {
     let fleet = Fleet::new(1, MS / 10);
-    let end = fleet.sim.now().after(300 * SECOND);
+    let end = fleet.sim.now().saturating_add(300 * SECOND);
     let client = async |_| {
         let redlock = fleet.polling().without_queue().build().unwrap();
         let mut longest_wait = Duration::ZERO;
         while fleet.sim.now() < end {
             let start = fleet.sim.now();
             let guard = redlock.lock("r").await.unwrap();
-            longest_wait = longest_wait.max(fleet.sim.now().since(start));
+            longest_wait = longest_wait.max(fleet.sim.now().duration_since(start));
             fleet.sim.sleep(200 * MS).await;
             guard.release().await;
             // Return as a newcomer while the next client holds the lock.
@@ -363,7 +363,7 @@ fn waiters_that_die_together_cost_two_reservations() {
     for client in &clients {
         let redlock = fleet
             .builder(Duration::ZERO)
-            .runtime(client.shared())
+            .runtime(client.to_runtime())
             .build()
             .unwrap();
         client
@@ -411,7 +411,7 @@ fn a_winner_removes_its_ticket_from_a_node_that_refused_it() {
     let alone = Redlock::builder()
         .node(fleet.nodes()[0].clone())
         .random(redlock_testkit::SimRandom::new(u64::MAX))
-        .runtime(fleet.sim.shared());
+        .runtime(fleet.sim.to_runtime());
     let _blocks_one_node = fleet.acquire(alone.build().unwrap().lock("r"));
     let turns = fleet.keep_busy(8, |redlock| redlock.lock("r"));
     fleet.sim.advance(2 * SECOND);

@@ -7,7 +7,7 @@ use redlock_testkit::{MemoryNode, NodeExt, SimRuntime};
 use super::*;
 
 fn at(millis: u64) -> Moment {
-    Moment::at(Duration::from_millis(millis))
+    Moment::from_duration(Duration::from_millis(millis))
 }
 
 fn resource() -> Resource {
@@ -16,7 +16,7 @@ fn resource() -> Resource {
 
 fn history() -> (History, SimRuntime) {
     let sim = SimRuntime::new(0);
-    (History::new(sim.shared()), sim)
+    (History::new(sim.to_runtime()), sim)
 }
 
 fn hold(client: &str, from: u64, to: u64) -> Hold {
@@ -189,7 +189,7 @@ fn wrongly_accepted_and_rejected_writes_are_reported() {
 #[test]
 fn remaining_keys_are_reported_and_crashed_nodes_are_skipped() {
     let (history, sim) = history();
-    let nodes = ["up", "down"].map(|label| MemoryNode::new(label, sim.shared()));
+    let nodes = ["up", "down"].map(|label| MemoryNode::new(label, sim.to_runtime()));
     let token = Token::from_bytes(*b"t").unwrap();
     let ttl = Ttl::new(Duration::from_secs(1)).unwrap();
     for node in &nodes {

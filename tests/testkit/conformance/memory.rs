@@ -32,7 +32,7 @@ impl Subject for Memory {
     }
 
     async fn count_subscribers(&self, resource: &Resource) -> Result<usize, Unsupported> {
-        Ok(self.0.subscriptions(resource))
+        Ok(self.0.subscription_count(resource))
     }
 
     async fn make_unreachable(&self) -> Result<(), Unsupported> {

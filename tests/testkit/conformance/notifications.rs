@@ -53,7 +53,7 @@ impl Node {
         if reached?.is_none() {
             return Ok(stream::pending().boxed());
         }
-        let earlier = locks.subscriptions(&channel);
+        let earlier = locks.subscription_count(&channel);
         let leak = LeaksSubscription::new(self, SubscriptionsNeverEnd, &channel);
         let stream = match self.has(SubscribeReturnsTooEarly) {
             true => async move {

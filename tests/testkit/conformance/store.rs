@@ -181,7 +181,7 @@ impl Subject for DefectiveStore {
     }
 
     async fn count_subscribers(&self, resource: &Resource) -> Result<usize, Unsupported> {
-        Ok(self.store.locks.subscriptions(resource))
+        Ok(self.store.locks.subscription_count(resource))
     }
 
     async fn make_unreachable(&self) -> Result<(), Unsupported> {

@@ -29,7 +29,10 @@ impl Shared {
             }
             // All guards dropped during shutdown share a single time limit.
             let shutdown_at = *state.runtime_shutdown_at.get_or_insert(now);
-            (locks, MAX_EXIT_DELAY.saturating_sub(now.since(shutdown_at)))
+            (
+                locks,
+                MAX_EXIT_DELAY.saturating_sub(now.duration_since(shutdown_at)),
+            )
         };
         let (unreleased, released) = mpsc::channel::<()>();
         for lock in locks {
@@ -60,7 +63,10 @@ impl Shared {
             .filter(|index| !self.nodes[*index].info().borrows_connection())
             .map(release)
             .collect();
-        let timer = |timeout| self.runtime.sleep_until(self.runtime.now().after(timeout));
+        let timer = |timeout| {
+            self.runtime
+                .sleep_until(self.runtime.now().saturating_add(timeout))
+        };
         let majority = releases
             .by_ref()
             .take(self.nodes.len() / 2 + 1)

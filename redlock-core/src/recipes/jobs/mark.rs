@@ -85,12 +85,12 @@ impl Mark {
             resources: spec.resources,
         };
         let ttl = spec.settings.timing.key_ttl(spec.settings.ttl);
-        let min_deadline = nodes.now().after(MIN_RETRY_DURATION);
+        let min_deadline = nodes.now().saturating_add(MIN_RETRY_DURATION);
         let mut schedule = AttemptSchedule::new(self.retry);
         while let Err(error) = store_mark(nodes, &id, ttl).await {
             // Cap the policy's backoff, because the mark should be stored before the next host
             // acquires the lock.
-            let latest_retry = nodes.now().after(MAX_BACKOFF);
+            let latest_retry = nodes.now().saturating_add(MAX_BACKOFF);
             let retry_at = match nodes.retry_at(&mut schedule, error.class()) {
                 Some(retry_at) => retry_at.min(latest_retry),
                 None if error.is_transient() && nodes.now() < min_deadline => latest_retry,
@@ -245,7 +245,7 @@ impl<'a> MarkWatch<'a> {
         Self {
             mark,
             lifetime: Drift::default().lower_bound(mark.key.settings.ttl()),
-            unmarked_at: invoked_at.before(mark.window),
+            unmarked_at: invoked_at.saturating_sub(mark.window),
         }
     }
 
@@ -256,7 +256,7 @@ impl<'a> MarkWatch<'a> {
         if self.mark.read(acquisition).await? {
             return Ok(true);
         }
-        if runtime.now().since(self.unmarked_at) >= self.lifetime {
+        if runtime.now().duration_since(self.unmarked_at) >= self.lifetime {
             return Err(Error::WindowElapsed {
                 mark: self.mark.candidates[0].clone(),
             });
@@ -279,7 +279,7 @@ impl<'a> MarkWatch<'a> {
         let runtime = self.mark.key.runtime();
         loop {
             runtime
-                .sleep_until(runtime.now().after(self.lifetime / 4))
+                .sleep_until(runtime.now().saturating_add(self.lifetime / 4))
                 .await;
             if self.poll(acquisition).await? {
                 return Ok(());
@@ -296,7 +296,7 @@ async fn store_mark(nodes: &Arc<Nodes>, mark: &LockId, ttl: Ttl) -> Result<(), E
     nodes.background.start()?;
     nodes.connect().await;
     let timeout = nodes.node_timeout(ttl);
-    let deadline = nodes.now().after(timeout);
+    let deadline = nodes.now().saturating_add(timeout);
     let operation = Operation::Acquire { ttl, fence: None };
     let mut calls = nodes.send(nodes.quorum.all(), mark, operation, deadline);
     let mut responses = Responses::new(nodes.quorum);

@@ -55,7 +55,7 @@ impl Request {
     /// Returns `true` if there is time for two round trips before the caller's deadline.
     pub(super) fn has_time_for_attempt(&self) -> bool {
         let nodes = self.acquisition.nodes();
-        let response_at = || nodes.now().after(nodes.rtt.round_trip() * 2);
+        let response_at = || nodes.now().saturating_add(nodes.rtt.round_trip() * 2);
         self.acquisition
             .deadline()
             .is_none_or(|deadline| response_at() < deadline)

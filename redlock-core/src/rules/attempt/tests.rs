@@ -37,7 +37,7 @@ fn validity_is_counted_from_the_start_of_the_attempt() {
 #[test]
 fn an_attempt_fails_if_a_majority_grants_it_after_the_validity() {
     let mut attempt = start(1);
-    let late = at(VALIDITY).after(Duration::from_nanos(1));
+    let late = at(VALIDITY).saturating_add(Duration::from_nanos(1));
     let progress = attempt.on_response(0, GRANTED, late);
     assert_eq!(progress, AttemptProgress::Failed(RoundOutcome::TooLate));
     let cleanup = CleanupPlan {

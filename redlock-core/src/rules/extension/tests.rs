@@ -28,7 +28,7 @@ fn extend(lock: &mut HeldLock, started: Moment, responses: [NodeResponse; 2]) ->
         lock,
         &mut extension,
         &[(0, responses[0]), (1, responses[1])],
-        started.after(MS),
+        started.saturating_add(MS),
     )
 }
 

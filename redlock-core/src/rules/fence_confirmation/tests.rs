@@ -248,7 +248,7 @@ fn a_fence_that_is_confirmed_after_the_validity_is_too_late() {
         state
     };
     assert_eq!(
-        confirmed_at(at(VALIDITY).before(Duration::from_nanos(1))),
+        confirmed_at(at(VALIDITY).saturating_sub(Duration::from_nanos(1))),
         Confirmed(5)
     );
     assert_eq!(confirmed_at(at(VALIDITY)), Failed(TooLate));

@@ -16,7 +16,7 @@ fn held_by(holder: Fingerprint, remaining: u32) -> NodeResponse {
 fn context() -> WaitContext {
     WaitContext {
         now: at(0),
-        attempted_at: at(0).after(Notification::THROTTLE_INTERVAL),
+        attempted_at: at(0).saturating_add(Notification::THROTTLE_INTERVAL),
         last_notified_at: at(0),
         poll_at: at(400),
         subscribed: true,

@@ -63,7 +63,7 @@ fn requests_and_replies_have_a_latency() {
     });
     let start = fixture.sim.now();
     assert_eq!(fixture.acquire("a").unwrap().unwrap(), Vote::granted());
-    let elapsed = fixture.sim.now().since(start);
+    let elapsed = fixture.sim.now().duration_since(start);
     assert!(
         elapsed >= 4 * MS && elapsed <= 6 * MS + Duration::from_micros(1),
         "{elapsed:?}"

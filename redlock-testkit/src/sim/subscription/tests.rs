@@ -88,7 +88,7 @@ fn a_notification_takes_the_latency_of_the_network() {
     let start = fixture.sim.now();
     let notification = fixture.acquire_and_release("t");
     assert_eq!(fixture.sim.block_on(stream.next()), Some(notification));
-    let elapsed = fixture.sim.now().since(start);
+    let elapsed = fixture.sim.now().duration_since(start);
     assert!(elapsed >= 5 * MS && elapsed <= 9 * MS, "{elapsed:?}");
 }
 
@@ -205,7 +205,7 @@ fn all_streams_of_a_link_end_with_its_connection() {
             assert_eq!(fixture.read(stream), (vec![], true));
         }
         let left = usize::from(!by_network);
-        assert_eq!(fixture.node().subscriptions(&fixture.orders), left);
+        assert_eq!(fixture.node().subscription_count(&fixture.orders), left);
         let mut again = fixture.subscribe();
         let notification = fixture.acquire_and_release("t");
         assert_eq!(fixture.read(&mut again), (vec![notification], false));
@@ -269,7 +269,7 @@ fn a_dropped_subscribe_leaves_no_subscription() {
         );
         fixture.sim.run_until_idle();
         assert_eq!(
-            fixture.node().subscriptions(&fixture.orders),
+            fixture.node().subscription_count(&fixture.orders),
             0,
             "seed {seed}"
         );

@@ -18,7 +18,7 @@ pub(crate) fn ends_at_max_hold_if_forgotten(recorder: &Recorder) -> CheckResult 
     let guard = fixture.acquire(&redlock);
     let loss = guard.loss_signal();
     std::mem::forget(guard);
-    let free = fixture.next_holder().since(start);
+    let free = fixture.next_holder().duration_since(start);
     check(free >= max_hold, || {
         format!("free after {free:?}, not {max_hold:?}")
     })?;
@@ -43,17 +43,17 @@ pub(crate) fn expires_after_a_crash(recorder: &Recorder) -> CheckResult {
     let loss = guard.loss_signal();
     fixture.sim.advance(random.between(Duration::ZERO, TTL * 3));
     let crashed = fixture.sim.now();
-    let until = crashed.after(loss.remaining());
+    let until = crashed.saturating_add(loss.remaining());
     check(loss.is_valid(), || {
         "the lock was lost before the crash".to_owned()
     })?;
     holder.freeze(Duration::from_secs(365 * 24 * 3600));
     let next = fixture.next_holder();
-    let earliest = until.after(grace);
+    let earliest = until.saturating_add(grace);
     check(next >= earliest, || {
-        format!("free {:?} too early", earliest.since(next))
+        format!("free {:?} too early", earliest.duration_since(next))
     })?;
-    let after = next.since(crashed);
+    let after = next.duration_since(crashed);
     let lifetime = TTL + grace;
     check(after <= lifetime * 21 / 20, || {
         format!("free after {after:?}, not {lifetime:?}")
@@ -95,7 +95,7 @@ pub(crate) fn is_kept_for_the_minimum_hold_time(recorder: &Recorder) -> CheckRes
         }
     }
     drop(client);
-    let held = fixture.next_holder().since(start);
+    let held = fixture.next_holder().duration_since(start);
     check(held >= min_hold, || {
         format!("free after {held:?}, not {min_hold:?}")
     })?;
@@ -167,7 +167,7 @@ pub(crate) fn expires_during_a_suspend(recorder: &Recorder) -> CheckResult {
     })?;
     let resumed = fixture.sim.now();
     let reason = fixture.sim.block_on(lost).expect("the simulation runs");
-    let after = fixture.sim.now().since(resumed);
+    let after = fixture.sim.now().duration_since(resumed);
     check(reason == Some(LossReason::Expired), || {
         format!("the loss was {reason:?}")
     })?;
@@ -202,7 +202,7 @@ pub(crate) fn reports_a_lost_quorum(recorder: &Recorder) -> CheckResult {
         return Err("the loss was not reported".to_owned());
     };
     let reason = reason.expect("the simulation runs");
-    let after = fixture.sim.now().since(evicted);
+    let after = fixture.sim.now().duration_since(evicted);
     check(reason == Some(LossReason::QuorumLost), || {
         format!("the loss was {reason:?}")
     })?;

@@ -52,7 +52,7 @@ impl HoldingTest {
             .node_timeout(NODE_TIMEOUT)
             .retry(Retry::fixed(PAUSE).unlimited())
             .random(Arc::new(SimRandom::new(self.random().next_u64())))
-            .runtime(client.shared());
+            .runtime(client.to_runtime());
         (client, redlock)
     }
 

@@ -133,9 +133,9 @@ pub(crate) fn counts_only_kept_keys(recorder: &Recorder) -> CheckResult {
     let all_nodes = fixture.cluster.nodes().to_vec();
     let result: Arc<Mutex<CheckResult>> = Arc::new(Mutex::new(Ok(())));
     let found = Arc::clone(&result);
-    let mut before = fixture.sim.now().after(loss.remaining());
+    let mut before = fixture.sim.now().saturating_add(loss.remaining());
     fixture.sim.after_each_step(move || {
-        let until = client.true_time(client.now().after(loss.remaining()));
+        let until = client.true_time(client.now().saturating_add(loss.remaining()));
         let ends = all_nodes
             .iter()
             .filter_map(|node| node.key_expiry(&resource, &token));
@@ -195,7 +195,7 @@ pub(crate) fn can_be_extended_while_renewed(recorder: &Recorder) -> CheckResult 
     let redlock = Redlock::builder()
         .nodes(fixture.cluster.links())
         .random(Arc::new(SimRandom::new(recorder.seed())))
-        .runtime(client.shared());
+        .runtime(client.to_runtime());
     let redlock = redlock.ttl(SHORT_TTL).build().expect("valid");
     let guard = fixture.acquire(&redlock);
     // Too slow for renewals, which time out after a quarter of the short TTL.

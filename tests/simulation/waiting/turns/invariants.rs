@@ -93,7 +93,7 @@ impl Turns {
         } = *queued;
         // The process may have joined during a split vote, or while a release and a claim were
         // under way. Each can call it twice, and it checks once more after the throttle interval.
-        let allowed = 3 + u64::from(hand_overs) + now.since(since).as_secs() / 5;
+        let allowed = 3 + u64::from(hand_overs) + now.duration_since(since).as_secs() / 5;
         if u64::from(attempts) > allowed && !self.was_disturbed {
             self.recorder.fail(
                 Kind::TooManyRequests,
@@ -181,7 +181,9 @@ impl Turns {
             },
         );
         let process = &mut self.processes[number];
-        process.stopped_until = process.stopped_until.max(self.sim.now().after(duration));
+        process.stopped_until = process
+            .stopped_until
+            .max(self.sim.now().saturating_add(duration));
         self.was_disturbed = true;
         self.due_since = self.sim.now();
     }
@@ -202,7 +204,7 @@ impl Turns {
         let has_rest = |node: &MemoryNode| {
             !node.queue(name).is_empty()
                 || node.reservation(name).is_some()
-                || node.subscriptions(name) > 0
+                || node.subscription_count(name) > 0
                 || !node.keys().is_empty()
         };
         if !self.was_disturbed && self.nodes.iter().any(has_rest) {
@@ -241,7 +243,7 @@ impl Turns {
         if !is_wanted || running.any(|process| process.holds) {
             self.due_since = now;
         }
-        let idle = now.since(self.due_since);
+        let idle = now.duration_since(self.due_since);
         let limit = self.longest_idle_time();
         // The keys of a process that has stopped stay until they expire.
         if self.was_disturbed && self.has_key_of_stopped_process() {
@@ -260,7 +262,7 @@ impl Turns {
         let takes_part = |process: &ProcessState| {
             process
                 .last_waited
-                .is_some_and(|last| last.after(NODE_TIMEOUT) >= self.due_since)
+                .is_some_and(|last| last.saturating_add(NODE_TIMEOUT) >= self.due_since)
         };
         let distances = self.processes.iter().zip(&self.settings.distances);
         let distance = distances
@@ -289,7 +291,7 @@ impl Turns {
             let number: usize = key.token.owner().unwrap().parse().unwrap();
             self.processes[number].stopped_until > now
         });
-        keys.map(|key| now.after(key.remaining))
+        keys.map(|key| now.saturating_add(key.remaining))
             .max()
             .unwrap_or(now)
     }
@@ -320,7 +322,7 @@ impl Turns {
 
 impl ProcessState {
     fn is_dead(&self) -> bool {
-        self.stopped_until.since(Moment::ORIGIN) > FOREVER / 2
+        self.stopped_until.duration_since(Moment::ORIGIN) > FOREVER / 2
     }
 }
 

@@ -114,7 +114,7 @@ fn run(recorder: &Recorder, draw: fn(&SimRandom) -> TurnSettings) {
         };
         let moment = sim
             .now()
-            .after(random.between(Duration::ZERO, settings.round() * 3));
+            .saturating_add(random.between(Duration::ZERO, settings.round() * 3));
         sim.at(moment, move || {
             process
                 .turns
@@ -166,7 +166,7 @@ impl Process {
             .observer(Arc::new(SplitVotes(Arc::clone(turns))))
             .owner(number.to_string())
             .node_timeout(NODE_TIMEOUT)
-            .runtime(client.shared())
+            .runtime(client.to_runtime())
             .random(Arc::new(SimRandom::new(sim.random().next_u64())))
             .build()
             .expect("the settings are valid");

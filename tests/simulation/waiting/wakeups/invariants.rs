@@ -123,7 +123,7 @@ impl WaitInvariants {
             .get(&client)
             .copied()
             .unwrap_or_default()
-            .since(moment)
+            .duration_since(moment)
     }
 
     /// A task begins to wait. Returns its number.
@@ -242,7 +242,7 @@ impl WaitInvariants {
         let state = &mut *self.state();
         for node in self.nodes.get().into_iter().flatten() {
             for resource in state.resources.keys() {
-                let left = node.subscriptions(resource);
+                let left = node.subscription_count(resource);
                 if left > 0 {
                     let violation = format!("{left} subscriptions are left {when}");
                     self.recorder.fail(Kind::Leftover, violation);
@@ -299,7 +299,7 @@ impl WaitInvariants {
                 let resource = state.resource(&key.resource);
                 let (nodes, expiry) = resource.keys.entry(key.token.clone()).or_default();
                 nodes.insert(index);
-                *expiry = (*expiry).max(now.after(key.remaining));
+                *expiry = (*expiry).max(now.saturating_add(key.remaining));
                 if nodes.len() >= self.quorum && !resource.released.contains(&key.token) {
                     resource.expiries.insert(key.token, *expiry);
                 }
@@ -357,7 +357,7 @@ impl ResourceState {
         }
         if notifications == Notifications::Unreliable {
             return idle.iter().find_map(|(client, (since, attempts))| {
-                let idle = now.since(*since);
+                let idle = now.duration_since(*since);
                 let longest = longest(*attempts);
                 (idle > longest).then(|| {
                     format!("client {client} waits for {name} without an attempt for {idle:?}, not {longest:?}")
@@ -371,7 +371,7 @@ impl ResourceState {
             .map(|(_, attempts)| *attempts)
             .max()
             .unwrap_or_default();
-        let idle = now.since(last_active.unwrap_or_default().max(since));
+        let idle = now.duration_since(last_active.unwrap_or_default().max(since));
         let longest = longest(attempts);
         if idle > longest {
             return Some(format!(

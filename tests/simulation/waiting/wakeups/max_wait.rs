@@ -129,7 +129,7 @@ pub(super) struct SubscriptionCuts {
 impl SubscriptionCuts {
     pub(super) fn add(&mut self, now: Moment) {
         // The client may have reconnected at any time during the pause.
-        let was_stable = now.since(self.last) > self.pause() + STABLE;
+        let was_stable = now.duration_since(self.last) > self.pause() + STABLE;
         self.count = if was_stable { 1 } else { self.count + 1 };
         self.last = now;
     }

@@ -80,7 +80,7 @@ impl WaitRun {
         let cluster = SimCluster::new(&sim, settings.nodes);
         cluster.network(settings.network);
         for node in cluster.nodes() {
-            node.clock_rate(clock_rate(random, settings.clock_error));
+            node.set_clock_rate(clock_rate(random, settings.clock_error));
         }
         let invariants = WaitInvariants::new(recorder, &settings);
         invariants.set_nodes(cluster.nodes());
@@ -95,7 +95,7 @@ impl WaitRun {
         for number in 0..settings.clients {
             let client = sim.client();
             let links = cluster.links();
-            client.clock_rate(clock_rate(random, settings.clock_error));
+            client.set_clock_rate(clock_rate(random, settings.clock_error));
             all_links.push(links.clone());
             let recording = |(index, link)| Intercepted {
                 link,
@@ -120,7 +120,7 @@ impl WaitRun {
                 .ttl(settings.ttl)
                 .node_timeout(settings.node_timeout)
                 .retry(settings.retry)
-                .runtime(client.shared())
+                .runtime(client.to_runtime())
                 .random(Arc::new(SimRandom::new(random.next_u64())))
                 .build()
                 .expect("the settings are valid");
@@ -156,9 +156,9 @@ impl WaitRun {
             let start = self
                 .sim
                 .now()
-                .after(random.between(Duration::ZERO, self.settings.horizon));
+                .saturating_add(random.between(Duration::ZERO, self.settings.horizon));
             let duration = random.between(Duration::ZERO, self.settings.ttl / 2);
-            let end = start.after(duration);
+            let end = start.saturating_add(duration);
             let node = self.cluster.nodes()[index(random, self.settings.nodes)].clone();
             let number = index(random, self.settings.clients);
             let link = self.links[number][index(random, self.settings.nodes)].clone();
@@ -205,7 +205,7 @@ impl WaitRun {
                     let sim = self.sim.clone();
                     let client = self.waiters[number].client.clone();
                     let freeze = move || {
-                        invariants.frozen(number, sim.now().after(duration));
+                        invariants.frozen(number, sim.now().saturating_add(duration));
                         client.freeze(duration);
                     };
                     at(start, Box::new(freeze));

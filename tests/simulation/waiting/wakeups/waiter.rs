@@ -108,12 +108,12 @@ impl Waiter {
             let start = self.sim.now();
             let true_timeout = self
                 .client
-                .true_time(self.now().after(timeout))
-                .since(start);
+                .true_time(self.now().saturating_add(timeout))
+                .duration_since(start);
             let result = self
                 .wait(resource, lock.clone().timeout(timeout).into_future())
                 .await;
-            let took = self.sim.now().since(start);
+            let took = self.sim.now().duration_since(start);
             let frozen = self.invariants.frozen_since(self.number, start);
             if took > true_timeout + MS + frozen {
                 let number = self.number;
@@ -237,7 +237,7 @@ impl Waiter {
                     self.saw("frozen");
                     let duration = self.random().between(Duration::ZERO, self.settings.ttl);
                     self.invariants
-                        .frozen(self.number, self.sim.now().after(duration));
+                        .frozen(self.number, self.sim.now().saturating_add(duration));
                     self.client.freeze(duration);
                     self.sleep(MS).await;
                 }
