@@ -4,6 +4,11 @@ use super::responses::Responses;
 use crate::types::{Moment, NodeResponse};
 
 /// The outcome of releasing a lock, based on the nodes' responses.
+///
+/// Some clients, such as those for Redis Cluster, resend a release if its reply is lost. The
+/// outcome can then be `Expired` or `TakenByAnother` even though the first request succeeded. Use
+/// [`Release::check`](crate::Release::check) to find out whether the lock is known to have been
+/// lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ReleaseOutcome {

@@ -14,7 +14,10 @@ use super::custom_node::CustomNode;
 use crate::support::{MS, Nodes, SECOND};
 use futures::FutureExt;
 use redlock_testkit::{Fault, MemoryNode, RequestKind};
-use redlocks::ReleaseOutcome;
+use redlocks::{
+    ReleaseOutcome,
+    node::{Delivery, FailureKind},
+};
 use redlocks_tests::FLUSH_LIMIT;
 use tokio::time::{Instant, sleep};
 
@@ -368,4 +371,32 @@ async fn drop_at_once(count: usize) {
     }
     drop(guards);
     nodes.assert_clean(&redlock).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_is_retried_unless_the_acquire_was_redirected() {
+    let failure = |kind| Fault::Fail {
+        kind,
+        delivery: Delivery::Unknown,
+    };
+    let redirection = failure(FailureKind::Resharding);
+    for (acquire, expected) in [
+        (redirection, 1),
+        (failure(FailureKind::Closed), 3),
+        (Fault::None, 3),
+    ] {
+        let nodes = Nodes::new(1);
+        let redlock = nodes.redlock();
+        let releases = Arc::new(AtomicU32::new(0));
+        let counter = Arc::clone(&releases);
+        // The first two releases are redirected, and the third succeeds.
+        nodes.0[0].set_rule(move |kind, _| match kind {
+            RequestKind::Acquire => acquire,
+            RequestKind::Release if counter.fetch_add(1, Ordering::Relaxed) < 2 => redirection,
+            _ => Fault::None,
+        });
+        drop(redlock.lock("r").try_acquire().await);
+        assert!(redlock.flush(FLUSH_LIMIT).await);
+        assert_eq!(releases.load(Ordering::Relaxed), expected, "{acquire:?}");
+    }
 }
