@@ -13,9 +13,9 @@ use std::{thread, time::Duration};
 use futures::future::join_all;
 use redlocks::{Redlock, Renewal, blocking, postgres::PostgresNode, redis_rs::RedisNode};
 use redlocks_tests::{
+    backend::{Kind, Store},
     on_each_store,
     server::Server,
-    store::{Kind, Store},
 };
 use tokio::runtime::Builder;
 

@@ -9,11 +9,11 @@ use redlocks::{
     records::{RecordKey, RecordNode, RecordStore},
 };
 use redlocks_tests::{
+    backend::record_key,
     kubernetes::{Admin, Kubernetes, book_manifests},
-    patient::{HOUR, LONG, MS, builder, wait_until},
     secrets::Transcript,
     server::{Direction, Flow, Options},
-    store::record_key,
+    timeouts::{HOUR, LONG, MS, builder, wait_until},
 };
 use serde_json::{Value, json};
 use tokio::{task::spawn_blocking, time::sleep};

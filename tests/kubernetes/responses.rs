@@ -9,8 +9,8 @@ use redlocks::{
     records::{RecordKey, RecordNode, RecordStore},
 };
 use redlocks_tests::{
-    patient::{HOUR, LONG},
     secrets::Transcript,
+    timeouts::{HOUR, LONG},
 };
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},

@@ -21,11 +21,11 @@ use redlocks::{
     redis_rs::{RedisConfig, RedisConnection, RedisNode, deadpool_redis, redis},
 };
 use redlocks_tests::{
+    backend::{self, Kind},
     mysql::{MySql, MySqlOptions},
     on_each_store,
     secrets::Transcript,
     server::{Answer, Cluster, FakeServer, Options, Sentinel, Server},
-    store::{self, Kind},
 };
 use tracing::subscriber::DefaultGuard;
 
@@ -349,7 +349,7 @@ async fn a_store_that_works_or_dies_shows_no_secret(kind: Kind) {
 on_each_store!(a_wrong_password_or_url_shows_no_secret, except: kubernetes);
 async fn a_wrong_password_or_url_shows_no_secret(kind: Kind) {
     let store = kind.start();
-    let with_password = |password| store.url().replace(store::PASSWORD, password);
+    let with_password = |password| store.url().replace(backend::PASSWORD, password);
     let search = Search::start();
     search.use_store(&with_password("wrong-secret")).await;
     search.check(&["Misconfigured"]);

@@ -7,10 +7,10 @@ use redlocks::{
     node::{NodeError, Resource, Token, Ttl, Vote},
     records::RecordNode,
 };
-use redlocks_tests::{mysql::MySql, store::PASSWORD};
+use redlocks_tests::{backend::PASSWORD, mysql::MySql};
 pub(crate) use redlocks_tests::{
     mysql::key_of,
-    patient::{HOUR, LONG, MS, builder, wait_until},
+    timeouts::{HOUR, LONG, MS, builder, wait_until},
 };
 use sqlx::{Connection, Executor, MySqlConnection};
 

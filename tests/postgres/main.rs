@@ -7,8 +7,8 @@
 //! | `channels` | which connections receive a notification |
 //! | `failover` | URLs with a primary and its standby |
 //! | `sqlx_0_8`, `sqlx_0_9` | nodes for a pool of sqlx |
-//! | `traps` | behaviour of PostgreSQL that has broken other lock libraries |
-//! | `neighbours` | other users of the database: operators, dead clients and attackers |
+//! | `pitfalls` | behaviour of PostgreSQL that has broken other lock libraries |
+//! | `other_sessions` | other users of the database: operators, dead clients and attackers |
 //! | `administrators` | replication, restores and superusers |
 //! | `commits` | slow disks and synchronous standbys |
 //! | `table` | creating, naming, versioning and sweeping the table |
@@ -29,11 +29,12 @@ mod commits;
 mod conformance;
 mod connections;
 mod counter;
-mod distance;
 mod failover;
 mod harness;
-mod neighbours;
+mod high_latency;
+mod other_sessions;
 mod outages;
+mod pitfalls;
 mod rollout;
 mod row_versions;
 mod setup_script;
@@ -43,6 +44,5 @@ mod sqlx_0_9;
 mod support;
 mod table;
 mod transactions;
-mod traps;
 mod web_handler;
 mod with_redis;

@@ -5,8 +5,8 @@ use redlocks::{
     node::{LockNode, Operation, Refusal, Request, Resource, Ticket, Token, Ttl, Vote},
     postgres::{PostgresConfig, PostgresNode},
 };
-pub(crate) use redlocks_tests::patient::{HOUR, LONG, MS, builder, wait_until};
 use redlocks_tests::postgres::Postgres;
+pub(crate) use redlocks_tests::timeouts::{HOUR, LONG, MS, builder, wait_until};
 use tokio_postgres::{Client, NoTls};
 
 /// Sets timeouts that are longer than a healthy server takes on a busy machine.

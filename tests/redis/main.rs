@@ -17,6 +17,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
+mod cluster;
 mod conformance;
 mod connections;
 mod examples;
@@ -25,9 +26,9 @@ mod fenced_value;
 mod fred;
 mod fuzz_corpus;
 mod harness;
-mod helpers;
 mod locks;
 mod managed;
 mod node;
 mod redis_rs;
-mod topologies;
+mod sentinel;
+mod support;

@@ -2,8 +2,8 @@
 
 use super::{
     fencing::{self, FenceCounters},
+    multi_lock::{self, Persistence},
     operations,
-    sets::{self, Persistence},
     waiting::wakeups::{self, settings::WaitSettings},
 };
 use crate::harness::{Logging, Recorder, Settings, scripted, seed_count};
@@ -45,7 +45,7 @@ fn hashes(seed: u64, logging: Logging) -> [(u64, u64); 4] {
     let workloads: [fn(&Recorder); 4] = [
         |recorder| operations::run::run(recorder, Settings::valid),
         |recorder| wakeups::run(recorder, WaitSettings::draw),
-        |recorder| sets::run(recorder, Persistence::On),
+        |recorder| multi_lock::run(recorder, Persistence::On),
         |recorder| fencing::run(recorder, FenceCounters::Kept),
     ];
     workloads.map(|workload| {

@@ -12,11 +12,11 @@
 //! |---|---|
 //! | `example` | the smallest scenario: start here |
 //! | `harness` | the driver, the recorder, and shared nodes and faults |
-//! | `ordinary_day` | every way to use the library, with every ordinary event |
+//! | `fault_matrix` | every way to use the library, with every ordinary event |
 //! | `operations` | all operations of a plain lock, with all faults |
 //! | `holding` | renewal, and the ways in which a held lock ends |
 //! | `waiting` | notifications, the queue and fairness |
-//! | `sets` | several resources in one lock |
+//! | `multi_lock` | several resources in one lock |
 //! | `permits` | semaphores and reader-writer locks |
 //! | `jobs` | periods and windows of scheduled jobs |
 //! | `fencing` | fencing tokens without assumptions about time |
@@ -29,17 +29,17 @@
 
 mod determinism;
 mod example;
+mod fault_matrix;
 mod fencing;
 mod harness;
 mod holding;
 mod jobs;
+mod multi_lock;
 mod operations;
-mod ordinary_day;
 mod overload;
 mod permits;
 mod quarantine;
 mod rollouts;
-mod sets;
 mod waiting;
 
 #[test]

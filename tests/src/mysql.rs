@@ -23,5 +23,5 @@ pub use self::server::{MySql, MySqlOptions};
 /// The key of a lock's record, as an SQL string.
 #[must_use]
 pub fn key_of(name: &str) -> String {
-    format!("'{}'", crate::store::record_key(name))
+    format!("'{}'", crate::backend::record_key(name))
 }

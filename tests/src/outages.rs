@@ -31,7 +31,7 @@ use redlock_core::LockNode;
 
 use self::harness::{Harness, Watched};
 #[cfg(feature = "full")]
-use crate::store::Kind;
+use crate::backend::Kind;
 
 /// A failure of a server, or of the connection to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::{future::pending, process, time::Duration};
 
 use redlocks::{Error, Redlock};
-use redlocks_tests::{on_each_store, postgres::Postgres, server::Servers, store::Kind};
+use redlocks_tests::{backend::Kind, on_each_store, postgres::Postgres, server::Servers};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::support::{CommandOutput, LONG, redlock};

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use redlocks_tests::{on_each_store, postgres::PostgresOptions, store::Kind};
+use redlocks_tests::{backend::Kind, on_each_store, postgres::PostgresOptions};
 use rustix::process::Signal;
 
 use crate::{

@@ -9,9 +9,9 @@ use redlocks::{
     redis_rs::RedisCache,
 };
 use redlocks_tests::{
+    backend::Kind,
     on_each_store,
     server::{Cluster, Server},
-    store::Kind,
 };
 
 use crate::{incidents::until_shown, support::LONG};

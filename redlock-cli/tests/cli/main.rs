@@ -3,10 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "a panic in a test is the failure")]
 
 mod admin;
+#[cfg(unix)]
+mod backends;
 #[cfg(target_os = "linux")]
 mod background;
-#[cfg(unix)]
-mod bystander;
 #[cfg(target_os = "linux")]
 mod descendants;
 mod doctor;
@@ -32,9 +32,9 @@ mod postgres_urls;
 #[cfg(unix)]
 mod run;
 #[cfg(unix)]
-mod shell_session;
+mod shared_pgbouncer;
 #[cfg(unix)]
-mod stores;
+mod shell_session;
 mod support;
 #[cfg(unix)]
 mod terminal;

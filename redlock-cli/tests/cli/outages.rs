@@ -8,8 +8,8 @@ use std::{
 };
 
 use redlocks_tests::{
+    backend::{Kind, Store},
     on_each_store,
-    store::{Kind, Store},
 };
 
 use crate::support::isolated;

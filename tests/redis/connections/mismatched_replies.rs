@@ -20,12 +20,12 @@ use redlocks::{
 use redlocks_examples::custom_redis_client::ManagerAdapter;
 use redlocks_tests::{
     adapter::{PATIENCE, clients::redis_client, cluster_url, patient},
-    patient::{MS, builder, wait_until},
     server::{Cluster, Server},
+    timeouts::{MS, builder, wait_until},
 };
 use tokio::{task::JoinSet, time::sleep};
 
-use crate::helpers::{HOUR, resource, token, ttl};
+use crate::support::{HOUR, resource, token, ttl};
 
 #[tokio::test]
 async fn skipped_reply_on_connection_manager_grants_nothing() {

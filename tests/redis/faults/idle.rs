@@ -8,14 +8,14 @@ use redlocks_tests::{
     Adapter,
     adapter::PATIENCE,
     each_adapter,
-    patient::builder,
     server::{Direction, Flow, Proxy, Server},
+    timeouts::builder,
 };
 use tokio::time;
 
 use crate::{
     connections::kind::{Kind, Timeouts},
-    helpers::{HOUR, exists, has_ttl, resource, until, votes},
+    support::{HOUR, exists, has_ttl, resource, until, votes},
 };
 
 each_adapter!(a_silent_connection_costs_no_try);

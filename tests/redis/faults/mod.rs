@@ -10,11 +10,12 @@
 //! If every kind of connection must recover from the fault, add it to `redlocks_tests::outages`.
 
 mod idle;
+mod lagging_replica;
 mod outages;
 mod rejections;
 mod replies;
 mod restarts;
-mod silence;
 mod subscriptions;
+mod unresponsive;
 mod unsafe_servers;
 mod uptime;

@@ -17,7 +17,7 @@ use redlocks_tests::{
     server::{Options, Server},
 };
 
-use crate::helpers::{
+use crate::support::{
     HOUR, RETURN, exists, has_ttl, load_quickly, resource, start_loading, token, ttl, until, votes,
 };
 

@@ -12,7 +12,7 @@ use redlocks_tests::{
     server::{Answer, FakeServer, Server},
 };
 
-use crate::helpers::{HOUR, resource, token, ttl, votes};
+use crate::support::{HOUR, resource, token, ttl, votes};
 
 const NIL: Answer = Answer::Bytes(b"$-1\r\n");
 

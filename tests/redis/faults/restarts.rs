@@ -16,7 +16,7 @@ use redlock_core::{Delivery, FailureKind, LockNode};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{Adapter, adapter::PATIENCE, each_adapter, server::Server};
 
-use crate::helpers::{HOUR, RETURN, resource, restart_costs_no_vote, token, ttl, until, votes};
+use crate::support::{HOUR, RETURN, resource, restart_costs_no_vote, token, ttl, until, votes};
 
 each_adapter!(a_restarted_server_votes_with_a_new_identity);
 async fn a_restarted_server_votes_with_a_new_identity(adapter: Adapter) {

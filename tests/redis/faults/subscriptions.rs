@@ -15,7 +15,7 @@ use redlocks_tests::{
     server::Server,
 };
 
-use crate::helpers::{
+use crate::support::{
     HOUR, RETURN, load_quickly,
     notifications::{acquire_and_release, next, notification_of, subscribe},
     resource, start_loading, subscribe_with_retries, token, ttl, until, votes,

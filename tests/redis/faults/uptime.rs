@@ -13,7 +13,7 @@ use redlocks_tests::{
     server::{Options, Server},
 };
 
-use crate::helpers::{HOUR, load_quickly, start_loading, ttl, until, votes};
+use crate::support::{HOUR, load_quickly, start_loading, ttl, until, votes};
 
 /// Records the warnings about servers that forget locks.
 #[derive(Debug, Default)]

@@ -9,13 +9,13 @@ use fred::{
 use redlocks::{Redlock, fred::FredNode};
 use redlocks_tests::{
     adapter::{clients::fred_config, patient},
-    patient::builder,
     server::{Options, Server},
+    timeouts::builder,
 };
 use tokio::{task::JoinSet, time::interval};
 
 use super::node;
-use crate::helpers::exists;
+use crate::support::exists;
 
 #[tokio::test]
 async fn mismatched_replies_on_the_client_do_not_affect_locks() {

@@ -10,7 +10,7 @@ use redlocks::{
 };
 use redlocks_tests::{adapter::PATIENCE, server::Server};
 
-use crate::helpers::{exists, until};
+use crate::support::{exists, until};
 
 #[tokio::test]
 async fn the_error_of_another_command_is_not_taken_for_a_refusal() {

@@ -9,7 +9,7 @@ use redlocks_tests::{
 };
 
 use super::node;
-use crate::helpers::notifications::{acquire_and_release, next, notification_of, subscribe};
+use crate::support::notifications::{acquire_and_release, next, notification_of, subscribe};
 
 #[tokio::test]
 async fn a_node_with_resp3_and_one_with_resp2_notify_each_other() {

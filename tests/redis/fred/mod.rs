@@ -1,12 +1,10 @@
 //! What concerns only the `fred` crate.
 
+mod at_most_once;
 mod clients;
-mod cluster;
 mod connection;
 mod contract;
 mod notifications;
-mod sent_once;
-mod sentinel;
 mod simulated_server;
 mod tls;
 mod urls;

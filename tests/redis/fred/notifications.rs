@@ -13,7 +13,7 @@ use redlocks_tests::{
 use tokio::runtime::Handle;
 
 use super::{node, open, simulated_server};
-use crate::helpers::{
+use crate::support::{
     HOUR,
     notifications::{Notifications, next, subscribe},
     poll_and_drop, resource, subscribe_with_retries, token, ttl, until, votes,

@@ -8,7 +8,7 @@ use redlocks_tests::{
     server::{Options, Server},
 };
 
-use crate::helpers::resource;
+use crate::support::resource;
 
 #[tokio::test]
 async fn a_server_without_tls_is_unreachable_through_tls() {

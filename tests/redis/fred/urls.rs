@@ -2,7 +2,7 @@
 
 use redlocks::{adapter::UrlProblem, fred::FredNode};
 
-use crate::helpers::expect_problem;
+use crate::support::expect_problem;
 
 #[test]
 fn urls_that_fred_cannot_use_are_invalid() {

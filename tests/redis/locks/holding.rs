@@ -11,7 +11,7 @@ use std::{
 use futures::future::join_all;
 use redlocks::{Error, Guard, LossReason, Renewal};
 use redlocks_tests::{
-    FLUSH_LIMIT, patient,
+    FLUSH_LIMIT, timeouts,
     server::{Server, Servers},
 };
 
@@ -61,7 +61,7 @@ async fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire(libr
     servers.iter().for_each(Server::cont);
     // Drain the backlog of renewals first, or the releases could time out behind it.
     let responds = async || redlock.is_locked("r0").await.is_ok();
-    patient::wait_until("a quorum responds", responds).await;
+    timeouts::wait_until("a quorum responds", responds).await;
     let releases = join_all(guards.into_iter().map(Guard::release)).await;
     for release in releases {
         assert!(

@@ -1,8 +1,8 @@
 //! Locks and recipes on real servers, which the tests start and stop.
 
+mod bare_quorum;
 mod blocking;
 mod caching;
-mod contested;
 mod fences;
 mod history;
 mod holding;
@@ -12,7 +12,7 @@ mod misconfigured;
 mod multi_lock;
 mod other_clients;
 mod outages;
-mod program_exit;
+mod process_exit;
 mod queue;
 mod recipes;
 mod requests;

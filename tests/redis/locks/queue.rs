@@ -7,9 +7,9 @@ use redlocks::{
 };
 use redlocks_tests::{
     FLUSH_LIMIT,
-    busy_lock::is_served_beside,
-    patient::LONG_ROUND_TRIP,
+    contention::is_served_beside,
     server::{Direction, Flow, Proxy, Server, Servers},
+    timeouts::LONG_ROUND_TRIP,
 };
 
 use super::{

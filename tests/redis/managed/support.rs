@@ -12,12 +12,12 @@ use redlocks_tests::{
 };
 use tokio::time::{Instant, sleep};
 
-pub(super) fn hour() -> Ttl {
+pub(crate) fn hour() -> Ttl {
     Ttl::new(Duration::from_secs(3600)).unwrap()
 }
 
 /// Locks that last for ten seconds, and whose node may take half of that to answer.
-pub(super) fn redlock(node: impl LockNode) -> Redlock {
+pub(crate) fn redlock(node: impl LockNode) -> Redlock {
     Redlock::builder()
         .node(node)
         .node_timeout(Duration::from_secs(5))
@@ -25,7 +25,7 @@ pub(super) fn redlock(node: impl LockNode) -> Redlock {
         .unwrap()
 }
 
-pub(super) fn cluster_url(cluster: &Cluster) -> String {
+pub(crate) fn cluster_url(cluster: &Cluster) -> String {
     format!(
         "redis-cluster://127.0.0.1:{}?node=127.0.0.1:{}",
         cluster[0].port(),
@@ -34,7 +34,7 @@ pub(super) fn cluster_url(cluster: &Cluster) -> String {
 }
 
 /// The URL for the master of these sentinels, with this login before the host.
-pub(super) fn sentinel_url(deployment: &mut Sentinel, login: &str) -> String {
+pub(crate) fn sentinel_url(deployment: &mut Sentinel, login: &str) -> String {
     let port = deployment.sentinels()[0].port();
     format!(
         "redis-sentinel://{login}127.0.0.1:{port}?sentinelServiceName={}",
@@ -43,14 +43,14 @@ pub(super) fn sentinel_url(deployment: &mut Sentinel, login: &str) -> String {
 }
 
 /// Whether a client waits for the release of a lock on this server.
-pub(super) fn has_subscriber(server: &Server) -> bool {
+pub(crate) fn has_subscriber(server: &Server) -> bool {
     !server
         .cmd::<Vec<String>>(&["PUBSUB", "CHANNELS", "redlocks:*"])
         .unwrap()
         .is_empty()
 }
 
-pub(super) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
         assert!(start.elapsed() < PATIENCE, "still waiting until {what}");

@@ -10,7 +10,7 @@ use redlocks_tests::{
     server::{Answer, FakeServer, Server},
 };
 
-use crate::helpers::{HOUR, exists, list_locks, pttl, resource, token, ttl, user};
+use crate::support::{HOUR, exists, list_locks, pttl, resource, token, ttl, user};
 
 each_adapter!(only_locks_are_listed);
 async fn only_locks_are_listed(adapter: Adapter) {

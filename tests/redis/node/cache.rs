@@ -9,7 +9,7 @@ use redlocks_tests::{
     server::{Options, Server},
 };
 
-use crate::helpers::{HOUR, has_ttl, pttl, ttl, until};
+use crate::support::{HOUR, has_ttl, pttl, ttl, until};
 
 fn cache(adapter: Adapter, server: &Server) -> ServerCache<AnyConnection> {
     ServerCache::from_node(adapter.node(server))

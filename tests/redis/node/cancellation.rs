@@ -7,7 +7,7 @@ use redlock_testkit::NodeExt;
 use redlocks_tests::{Adapter, adapter::PATIENCE, each_adapter, server::Server};
 use tokio::runtime::Handle;
 
-use crate::helpers::{HOUR, poll_and_drop, resource, token, ttl, until, votes};
+use crate::support::{HOUR, poll_and_drop, resource, token, ttl, until, votes};
 
 each_adapter!(requests_can_be_dropped_at_any_poll);
 async fn requests_can_be_dropped_at_any_poll(adapter: Adapter) {

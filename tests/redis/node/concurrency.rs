@@ -16,7 +16,7 @@ use redlocks_tests::{
 };
 use tokio::time::timeout;
 
-use crate::helpers::{
+use crate::support::{
     HOUR, assert_not_jammed, exists, poll_and_drop, resource, token, ttl, until, user,
 };
 

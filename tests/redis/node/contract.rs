@@ -12,7 +12,7 @@ use redlocks_tests::{
     server::Server,
 };
 
-use crate::helpers::{
+use crate::support::{
     HOUR, has_ttl, pttl, record_commands, recorded, resource, token, ttl, until, votes,
 };
 

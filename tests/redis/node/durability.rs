@@ -12,7 +12,7 @@ use redlocks_tests::{
     server::Server,
 };
 
-use crate::helpers::{HOUR, exists, resource, token, ttl};
+use crate::support::{HOUR, exists, resource, token, ttl};
 
 fn durable(adapter: Adapter, server: &Server, replicas: u32) -> AnyNode {
     adapter

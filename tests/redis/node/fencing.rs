@@ -11,7 +11,7 @@ use redlocks_tests::{
     server::{Options, Server},
 };
 
-use crate::helpers::{HOUR, exists, has_ttl, resource, token, ttl};
+use crate::support::{HOUR, exists, has_ttl, resource, token, ttl};
 
 const COUNTER: &str = "redlocks:fence:{r}";
 

@@ -21,7 +21,7 @@ use redlocks_tests::{
     server::{Server, Servers},
 };
 
-use crate::helpers::{HOUR, create_locks, list_locks, resource, token};
+use crate::support::{HOUR, create_locks, list_locks, resource, token};
 
 /// Returns how often the server has run each command since the last call, including commands within
 /// scripts.

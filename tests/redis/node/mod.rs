@@ -1,5 +1,6 @@
 //! What a node does on a healthy server, with each client library.
 
+mod acl;
 mod admin;
 mod cache;
 mod cancellation;
@@ -9,7 +10,6 @@ mod durability;
 mod fencing;
 mod large_listings;
 mod notifications;
-mod permissions;
 mod quarantine;
 mod runtimes;
 mod secrets;

@@ -13,7 +13,7 @@ use redlocks_tests::{
 };
 use tokio::{runtime::Builder, time::timeout};
 
-use crate::helpers::{
+use crate::support::{
     HOUR, exists,
     notifications::{
         acquire_and_release, next, notification_of, subscribe, subscribed_connections,

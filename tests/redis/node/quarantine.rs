@@ -14,7 +14,7 @@ use redlocks_tests::{
     server::{Options, Server},
 };
 
-use crate::helpers::{HOUR, exists, has_ttl, resource, token, ttl, until};
+use crate::support::{HOUR, exists, has_ttl, resource, token, ttl, until};
 
 const EPOCH: &str = "redlocks:epoch";
 

@@ -7,7 +7,7 @@ use redlock_testkit::NodeExt;
 use redlocks_tests::{Adapter, each_adapter, server::Server};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::helpers::{HOUR, poll_and_drop, resource, token, ttl, votes};
+use crate::support::{HOUR, poll_and_drop, resource, token, ttl, votes};
 
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()

@@ -14,7 +14,7 @@ use redlocks_tests::{
     server::{Answer, FakeServer, Options, Server},
 };
 
-use crate::helpers::{HOUR, resource, token, ttl, votes};
+use crate::support::{HOUR, resource, token, ttl, votes};
 
 const SECRET: &str = "pa%2Fs3%40w0rd%3A%23";
 

@@ -6,7 +6,7 @@ use redlock_testkit::NodeExt;
 use redlocks_tests::{Adapter, adapter::PATIENCE, each_adapter, server::Options};
 use tokio::time::timeout;
 
-use crate::helpers::{RETURN, resource, until, votes};
+use crate::support::{RETURN, resource, until, votes};
 
 each_adapter!(an_untrusted_certificate_is_an_error);
 async fn an_untrusted_certificate_is_an_error(adapter: Adapter) {

@@ -9,7 +9,7 @@ use redlocks_tests::{
     server::{Options, Server},
 };
 
-use crate::helpers::{expect_problem, until, votes};
+use crate::support::{expect_problem, until, votes};
 
 fn label(adapter: Adapter, url: &str) -> String {
     adapter.try_open(url).unwrap().label().to_owned()

@@ -1,11 +1,9 @@
 //! What concerns only the `redis` crate.
 
 mod borrowed;
-mod cluster;
 mod pool;
 mod python_lock;
 mod python_programs;
-mod sentinel;
 mod tls;
 
 use redis::{AsyncConnectionConfig, aio::MultiplexedConnection};

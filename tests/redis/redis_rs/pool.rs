@@ -12,7 +12,7 @@ use redlocks_tests::{
 };
 use tokio::time::timeout;
 
-use crate::helpers::{resource, restart_costs_no_vote, votes};
+use crate::support::{resource, restart_costs_no_vote, votes};
 
 /// A pool without timeouts.
 fn pool(url: &str) -> Pool {

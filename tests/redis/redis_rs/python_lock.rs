@@ -18,7 +18,7 @@ use redlocks_tests::{
 use tokio::time::timeout;
 
 use super::multiplexed;
-use crate::helpers::{HOUR, exists, has_ttl, pttl, resource, token, ttl, until};
+use crate::support::{HOUR, exists, has_ttl, pttl, resource, token, ttl, until};
 
 /// A node with signals that do not expire during a test.
 fn node(server: &Server) -> PythonLockNode {

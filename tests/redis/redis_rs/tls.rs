@@ -9,7 +9,7 @@ use redlocks_tests::{adapter::PATIENCE, server::Options};
 use tokio::time::timeout;
 
 use super::open;
-use crate::helpers::{expect_problem, resource, votes};
+use crate::support::{expect_problem, resource, votes};
 
 #[test]
 fn a_url_without_verification_of_the_certificate_is_invalid() {

@@ -1,7 +1,7 @@
 //! More calls than the lock or the nodes can serve.
 
-mod distance;
+mod high_latency;
 mod late_renewals;
 mod many_locks;
 mod one_lock;
-mod slow_store;
+mod slow_backend;

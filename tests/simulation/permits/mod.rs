@@ -2,9 +2,9 @@
 
 mod abandoned_waits;
 mod capacity;
-mod distant_writer;
 mod gate;
+mod high_latency_writer;
 mod polling;
 mod stalls;
-mod utilisation;
+mod utilization;
 mod voting;

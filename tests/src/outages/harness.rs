@@ -8,7 +8,7 @@ use redlock_core::{
 use tokio::{runtime::Handle, time};
 
 use super::{Failed, Outage, OutageReport};
-use crate::{server::Proxy, store::StoreServer};
+use crate::{backend::StoreServer, server::Proxy};
 
 /// A server whose requests can be counted. All outages but a few are the same for each kind.
 pub(super) trait Watched: Sized {

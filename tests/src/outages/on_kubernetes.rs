@@ -10,8 +10,8 @@ use super::{
     harness::{ACQUIRE, EXTEND, Execution, Harness, Watched},
 };
 use crate::{
+    backend::StoreServer,
     kubernetes::{Admin, Kubernetes},
-    store::StoreServer,
 };
 
 pub(super) struct Leases {

@@ -9,7 +9,7 @@ use super::{
     Failed, Outage,
     harness::{ACQUIRE, EXTEND, Execution, Harness, PASSWORD, Watched, ensure},
 };
-use crate::{mysql::MySql, store::StoreServer};
+use crate::{backend::StoreServer, mysql::MySql};
 
 pub(super) fn prepare(outage: Outage) -> Result<Harness<MySql>, Failed> {
     let server = start()?;

@@ -9,8 +9,8 @@ use super::{
     harness::{ACQUIRE, EXTEND, Execution, Harness, PASSWORD, Watched},
 };
 use crate::{
+    backend::StoreServer,
     postgres::{self, PgBouncer, Postgres, PostgresOptions},
-    store::StoreServer,
 };
 
 /// A server, and possibly a pooler in front of it. The pooler keeps running when the server fails.

@@ -15,8 +15,8 @@ use super::{
     },
 };
 use crate::{
+    backend::StoreServer,
     server::{Answer, FakeServer, Options, Proxy, Server},
-    store::StoreServer,
 };
 
 pub(super) struct Redis {

@@ -12,7 +12,7 @@ use redlocks::redis_rs::{PythonLockNode, RedisNode};
 use redlocks_tests::{adapter::PATIENCE, server::Server};
 
 use self::program::Program;
-use crate::helpers::{pttl, resource, token, ttl, until};
+use crate::support::{pttl, resource, token, ttl, until};
 
 fn node(server: &Server) -> PythonLockNode {
     let node = RedisNode::open(server.url()).unwrap();

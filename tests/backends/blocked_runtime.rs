@@ -1,0 +1,272 @@
+//! A synchronous step blocks the runtime of a holder for longer than the default TTL.
+
+use std::{
+    io::Read,
+    process::{Command, Stdio},
+    thread,
+    time::Duration,
+};
+
+use redlocks::{
+    Redlock, RedlockBuilder,
+    fred::FredNode,
+    postgres::PostgresNode,
+    redis_rs::{PythonLockNode, RedisNode},
+    runtime::TokioRuntime,
+};
+use redlocks_tests::{
+    Adapter, FLUSH_LIMIT,
+    backend::Kind,
+    on_each_store,
+    postgres::Postgres,
+    server::{Cluster, Direction, Flow, Proxy, Sentinel, Server, Servers},
+};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::{runtime::Builder, time::sleep};
+
+use crate::support::{HOUR, LONG, MS, wait_until};
+
+const STEP: Duration = Duration::from_secs(12);
+
+#[derive(Clone, Copy, Debug)]
+enum Place {
+    Job,
+    OtherTask,
+}
+
+on_each_store!(#[ignore = "slow"] sync a_job_runs_once);
+fn a_job_runs_once(kind: Kind) {
+    let store = kind.start();
+    let url = &store.url();
+    thread::scope(|scope| {
+        for place in [Place::Job, Place::OtherTask] {
+            for workers in [None, Some(1), Some(8)] {
+                let hosts = [(); 2].map(|()| scope.spawn(move || host(url, place, workers)));
+                scope.spawn(move || {
+                    let runs = hosts.map(|host| host.join().unwrap());
+                    assert_eq!(runs.iter().flatten().count(), 1, "{place:?}, {workers:?}");
+                });
+            }
+        }
+    });
+}
+
+/// Runs the job on a new runtime, unless the other host does.
+fn host(url: &str, place: Place, workers: Option<usize>) -> Option<()> {
+    let runtime = match workers {
+        None => Builder::new_current_thread().enable_all().build(),
+        Some(count) => Builder::new_multi_thread()
+            .worker_threads(count)
+            .enable_all()
+            .build(),
+    };
+    let runtime = runtime.unwrap();
+    let step = async {
+        sleep(100 * MS).await;
+        thread::sleep(STEP);
+    };
+    let job = async move |_| match place {
+        Place::Job => step.await,
+        Place::OtherTask => tokio::spawn(step).await.unwrap(),
+    };
+    let once = redlocks::open(url)
+        .unwrap()
+        .once(format!("{place:?} {workers:?}"), 1, HOUR);
+    runtime
+        .block_on(runtime.spawn(async move { once.run(job).await.unwrap() }))
+        .unwrap()
+}
+
+on_each_store!(
+    #[ignore = "slow"]
+    every_recipe_keeps_its_lock
+);
+async fn every_recipe_keeps_its_lock(kind: Kind) {
+    let store = kind.start();
+    // On a store of records, each request of a write lock is 33 writes, and its release may have to wait
+    // for a renewal. On a busy machine, that can take longer than the default node timeout.
+    let ttl = Duration::from_secs(32);
+    let builder = redlocks::builder(store.url()).unwrap();
+    let redlock = builder.ttl(ttl).node_timeout(ttl / 4).build().unwrap();
+    let guards = [
+        redlock.lock_all(["a", "b"]).await.unwrap(),
+        redlock.lock("fenced").fenced().await.unwrap().into(),
+        redlock.semaphore("permits", 3).acquire().await.unwrap(),
+        redlock.rw_lock("read").read().await.unwrap(),
+        redlock.rw_lock("write").write().await.unwrap(),
+    ];
+    // Kubernetes keeps a lock for up to three seconds after its TTL.
+    thread::sleep(ttl + Duration::from_secs(4));
+    for guard in guards {
+        guard.check().unwrap();
+        let release = guard.release().await;
+        assert!(release.is_released(), "{release}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn locks_stay_held_if_a_majority_of_the_nodes_opens_its_own_connections() {
+    let servers = Servers::start(3).unwrap();
+    let url = servers[0].url();
+    let postgres = Postgres::start().unwrap();
+    let cluster = Cluster::start().unwrap();
+    let sentinels = Sentinel::start(1, 3).unwrap();
+    let client = redis::Client::open(&*url).unwrap();
+    let borrowed = RedisNode::new(client.get_connection_manager().await.unwrap()).unwrap();
+    let deadpool = deadpool_redis::Config::from_url(&url)
+        .create_pool(None)
+        .unwrap();
+    let pool = sqlx::PgPool::connect_lazy(&postgres.url()).unwrap();
+    let others = RedisNode::open_all(&servers.urls()[1..]).unwrap();
+    let new = Redlock::builder;
+    let builders: [(RedlockBuilder, bool); 10] = [
+        (new().node(RedisNode::new(client).unwrap()), true),
+        (new().node(RedisNode::new(deadpool).unwrap()), true),
+        (new().node(FredNode::open(&url).unwrap()), true),
+        (new().node(PythonLockNode::open(&url).unwrap()), true),
+        (new().node(Adapter::REDIS_RS.cluster(cluster.urls())), true),
+        (new().node(Adapter::REDIS_RS.sentinel(&sentinels)), true),
+        (new().node(PostgresNode::new(pool).unwrap()), true),
+        (new().nodes(others.clone()).node(borrowed.clone()), true),
+        (new().node(borrowed), false),
+        (new().nodes(others).runtime(TokioRuntime::new()), false),
+    ];
+    let mut guards = Vec::new();
+    for (number, (builder, stays_held)) in builders.into_iter().enumerate() {
+        let redlock = builder.key_prefix("app:").build().unwrap();
+        guards.push((redlock.lock(number.to_string()).await.unwrap(), stays_held));
+    }
+    thread::sleep(STEP);
+    for (guard, stays_held) in guards {
+        assert_eq!(guard.is_valid(), stays_held, "{guard:?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_server_that_refuses_the_backup_connection_does_not_cost_the_lock() {
+    let server = Server::start().unwrap();
+    let guard = redlocks::open(server.url())
+        .unwrap()
+        .lock("r")
+        .await
+        .unwrap();
+    server
+        .cmd::<()>(&["CONFIG", "SET", "maxclients", "1"])
+        .unwrap();
+    thread::sleep(STEP / 2);
+    sleep(STEP / 2).await;
+    guard.check().unwrap();
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_key_that_the_thread_restores_does_not_outlive_the_release() {
+    let servers = Servers::start(3).unwrap();
+    let proxy = Proxy::start(&servers[2]).unwrap();
+    let redlock = redlocks::open([servers[0].url(), servers[1].url(), proxy.url()]).unwrap();
+    let guard = redlock.lock("restored").await.unwrap();
+    assert!(redlock.flush(FLUSH_LIMIT).await);
+    servers[2].cmd::<()>(&["DEL", "restored"]).unwrap();
+    // The release gets a new connection, which overtakes that of the thread.
+    proxy.cut();
+    proxy.when_request_has("SET\r\n$8\r\nrestored", Direction::Requests, Flow::Hold);
+    // The restore times out, and is still on its way during the release.
+    thread::sleep(6_600 * MS);
+    proxy.freeze();
+    proxy.set(Direction::Requests, Flow::Pass);
+    let sets = servers[2].calls("set").unwrap();
+    assert!(guard.release().await.is_released());
+    sleep(300 * MS).await;
+    proxy.deliver();
+    wait_until("the key was restored", async || {
+        servers[2].calls("set").unwrap() > sets
+    })
+    .await;
+    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert_eq!(servers[2].keys().unwrap(), [""; 0]);
+}
+
+on_each_store!(#[ignore = "slow"] sync a_lock_survives_steps_that_let_renewals_start_but_not_end);
+fn a_lock_survives_steps_that_let_renewals_start_but_not_end(kind: Kind) {
+    let store = kind.start();
+    let work = async |url: &String, step: Duration| {
+        let guard = redlocks::open(url)
+            .unwrap()
+            .lock(format!("{step:?}"))
+            .await
+            .unwrap();
+        for _ in 0..25 {
+            thread::sleep(step);
+            tokio::task::yield_now().await;
+        }
+        guard.check().unwrap();
+    };
+    let url = &store.url();
+    thread::scope(|scope| {
+        for step in [900 * MS, 1_300 * MS] {
+            let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+            scope.spawn(move || runtime.block_on(work(url, step)));
+        }
+    });
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_node_that_had_not_answered_before_the_step_can_replace_another() {
+    let mut servers = Servers::start(3).unwrap();
+    servers[2].stop();
+    let guard = redlocks::open(servers.urls())
+        .unwrap()
+        .lock("r")
+        .await
+        .unwrap();
+    servers[2].cont();
+    servers[0].kill();
+    thread::sleep(STEP);
+    guard.check().unwrap();
+}
+
+on_each_store!(#[ignore = "slow"] sync a_frozen_process_loses_its_lock_and_notices);
+fn a_frozen_process_loses_its_lock_and_notices(kind: Kind) {
+    let store = kind.start();
+    let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"))
+        .args(["until-lost", &store.url()])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    program
+        .stdout
+        .as_mut()
+        .unwrap()
+        .read_exact(&mut [0])
+        .unwrap();
+    kill_process(Pid::from_child(&program), Signal::STOP).unwrap();
+    let other = redlocks::blocking::open(store.url()).unwrap();
+    let guard = other.lock_options("job").timeout(LONG).acquire();
+    kill_process(Pid::from_child(&program), Signal::CONT).unwrap();
+    assert!(guard.unwrap().is_valid());
+    let error = String::from_utf8(program.wait_with_output().unwrap().stderr).unwrap();
+    assert!(error.contains("expired"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_blocked_leader_keeps_its_lock_only_for_its_progress_timeout() {
+    let server = Server::start().unwrap();
+    let election = redlocks::open(server.url())
+        .unwrap()
+        .leader("l")
+        .progress_timeout(STEP + STEP / 4);
+    let body = async |_| {
+        thread::sleep(STEP);
+        assert!(election.is_leader());
+        thread::sleep(STEP + STEP / 4);
+        assert!(!election.is_leader());
+        assert!(!server.cmd::<bool>(&["EXISTS", "l"]).unwrap());
+    };
+    election.run_with_shutdown(sleep(STEP), body).await.unwrap();
+    assert!(server.calls("pexpire").unwrap() > 2, "the body has not run");
+}

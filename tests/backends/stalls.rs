@@ -1,0 +1,183 @@
+//! The only server stalls or restarts. The clients have default settings.
+
+use futures::future::join_all;
+use redlocks::{Error, Redlock, Renewal};
+use redlocks_tests::{
+    backend::{Kind, Store},
+    on_each_store,
+};
+use tokio::{
+    join, select,
+    sync::{Notify, watch},
+    time::sleep,
+};
+
+use crate::support::{HOUR, LONG, MS};
+
+on_each_store!(
+    #[ignore = "slow"]
+    one_of_three_tries_succeeds_after_a_stall
+);
+async fn one_of_three_tries_succeeds_after_a_stall(kind: Kind) {
+    let store = kind.start_for_faults();
+    let hosts = hosts(&store).await;
+    for stall in [300 * MS, 1_200 * MS] {
+        let try_lock =
+            async |host: &Redlock| host.lock(format!("{stall:?}")).try_acquire().await.unwrap();
+        store.stop();
+        let (guards, ()) = join!(join_all(hosts.iter().map(try_lock)), async {
+            sleep(stall).await;
+            store.cont();
+        });
+        assert_eq!(guards.iter().flatten().count(), 1);
+    }
+}
+
+on_each_store!(
+    #[ignore = "slow"]
+    a_job_runs_once_if_the_server_stalls_as_it_ends
+);
+async fn a_job_runs_once_if_the_server_stalls_as_it_ends(kind: Kind) {
+    let store = kind.start_for_faults();
+    let hosts = hosts(&store).await;
+    for stall in [300 * MS, 2_500 * MS] {
+        let ended = Notify::new();
+        let job = async |_| {
+            store.stop();
+            ended.notify_one();
+        };
+        let run = async |host: &Redlock| {
+            host.once("job", stall.as_millis(), HOUR)
+                .run(job)
+                .await
+                .unwrap()
+        };
+        let resume = async {
+            loop {
+                ended.notified().await;
+                sleep(stall).await;
+                store.cont();
+            }
+        };
+        let runs = select! {
+            runs = join_all(hosts.iter().map(run)) => runs,
+            never = resume => never,
+        };
+        assert_eq!(runs.iter().flatten().count(), 1);
+    }
+}
+
+on_each_store!(
+    #[ignore = "slow"]
+    jobs_and_calls_with_a_timeout_wait_through_a_restart
+);
+async fn jobs_and_calls_with_a_timeout_wait_through_a_restart(kind: Kind) {
+    let store = kind.start_for_faults();
+    let hosts = hosts(&store).await;
+    store.kill();
+    let run = async |host: &Redlock| {
+        host.once_per_tick("job", HOUR)
+            .run(async |_| ())
+            .await
+            .unwrap()
+    };
+    let lock = hosts[0].lock("r").timeout(LONG).into_future();
+    let (runs, guard, ()) = join!(join_all(hosts.iter().map(run)), lock, async {
+        sleep(10_000 * MS).await;
+        store.restart();
+    });
+    assert_eq!(runs.iter().flatten().count(), 1);
+    assert!(guard.unwrap().is_valid());
+}
+
+on_each_store!(
+    #[ignore = "slow"]
+    a_restart_neither_stops_nor_repeats_a_job
+);
+async fn a_restart_neither_stops_nor_repeats_a_job(kind: Kind) {
+    let store = kind.start_for_faults();
+    let hosts = hosts(&store).await;
+    let starts = watch::Sender::new(0);
+    let phase = watch::Sender::new("before");
+    let run = async |(host, last_phase): (&Redlock, &str)| {
+        let job = async |_| {
+            starts.send_modify(|starts| *starts += 1);
+            phase
+                .subscribe()
+                .wait_for(|now| *now == last_phase)
+                .await
+                .unwrap();
+        };
+        host.once(last_phase, 1, HOUR).run(job).await.unwrap()
+    };
+    let calls = hosts
+        .iter()
+        .flat_map(|host| [(host, "during"), (host, "after")]);
+    let (runs, ()) = join!(join_all(calls.map(run)), async {
+        starts
+            .subscribe()
+            .wait_for(|starts| *starts == 2)
+            .await
+            .unwrap();
+        store.kill();
+        phase.send_replace("during");
+        sleep(11_000 * MS).await;
+        store.restart();
+        phase.send_replace("after");
+    });
+    assert_eq!((*starts.borrow(), runs.iter().flatten().count()), (2, 2));
+}
+
+on_each_store!(
+    #[ignore = "slow"]
+    a_job_whose_last_step_outlasts_its_lock_is_not_repeated
+);
+async fn a_job_whose_last_step_outlasts_its_lock_is_not_repeated(kind: Kind) {
+    let ttl = 2_000 * MS;
+    let store = kind.start();
+    let [first, second, _] = hosts(&store).await;
+    let job = first
+        .once("job", 1, HOUR)
+        .configure_lock(|lock| lock.ttl(ttl).renewal(Renewal::off()));
+    let result = job.run(async |_| std::thread::sleep(ttl)).await;
+    assert!(matches!(result, Err(Error::Lost { .. })), "{result:?}");
+    assert!(second.once("job", 1, HOUR).is_done().await.unwrap());
+}
+
+on_each_store!(
+    #[ignore = "slow"]
+    a_start_behind_a_job_that_overruns_times_out_and_names_the_holder
+);
+async fn a_start_behind_a_job_that_overruns_times_out_and_names_the_holder(kind: Kind) {
+    let store = kind.start();
+    let [first, second, _] = hosts(&store).await;
+    let _overrun = first.lock("job").ttl(LONG).owner("web-3").await.unwrap();
+    let job = second
+        .once_per_tick("job", 1_000 * MS)
+        .configure_lock(|lock| lock.ttl(4_000 * MS));
+    let start = tokio::time::timeout(LONG, job.run(async |_| ()));
+    let error = start.await.unwrap().unwrap_err();
+    assert!(matches!(error, Error::TimedOut { .. }), "{error}");
+    assert!(error.to_string().contains("web-3"), "{error}");
+}
+
+on_each_store!(run_reports_a_reset_during_a_short_body);
+async fn run_reports_a_reset_during_a_short_body(kind: Kind) {
+    let store = kind.start();
+    let [holder, other, _] = hosts(&store).await;
+    let body = async |_| {
+        let _reset = other.reset("r").await?;
+        other.lock("r").await
+    };
+    let result = holder.lock("r").run(body).await;
+    assert!(matches!(result, Err(Error::Lost { .. })), "{result:?}");
+}
+
+/// Three clients that have already used the server.
+async fn hosts(store: &Store) -> [Redlock; 3] {
+    let hosts = [(); 3].map(|()| redlocks::open(store.url()).unwrap());
+    for host in &hosts {
+        host.lock("first").await.unwrap().release().await;
+    }
+    hosts
+}

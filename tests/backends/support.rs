@@ -1,0 +1,44 @@
+//! Nodes and clients for the URL of any store.
+
+use std::sync::Arc;
+
+use redlocks::{
+    BackendKind, Redlock,
+    kubernetes::KubernetesStore,
+    mysql::MySqlStore,
+    node::LockNode,
+    postgres::{PostgresConfig, PostgresNode},
+    records::RecordNode,
+    redis_rs::RedisNode,
+};
+use redlocks_tests::adapter::patient;
+pub(crate) use redlocks_tests::timeouts::{HOUR, LONG, MS, builder, wait_until};
+
+/// The node that `redlocks::open` would create.
+pub(crate) fn default_node(url: &str) -> Arc<dyn LockNode> {
+    match BackendKind::from_url(url).unwrap() {
+        BackendKind::Redis => Arc::new(RedisNode::open(url).unwrap()),
+        BackendKind::Postgres => Arc::new(PostgresNode::open(url).unwrap()),
+        BackendKind::MySql => Arc::new(RecordNode::new(MySqlStore::open(url).unwrap())),
+        BackendKind::Kubernetes => Arc::new(RecordNode::new(KubernetesStore::open(url).unwrap())),
+    }
+}
+
+/// A node with timeouts that are longer than a healthy server takes on a busy machine.
+pub(crate) fn open(url: &str) -> Arc<dyn LockNode> {
+    match BackendKind::from_url(url).unwrap() {
+        BackendKind::Redis => Arc::new(patient(RedisNode::open(url).unwrap())),
+        BackendKind::Postgres => {
+            let config = PostgresConfig::new(url).unwrap();
+            let config = config.connect_timeout(LONG).response_timeout(LONG);
+            Arc::new(PostgresNode::new(config).unwrap())
+        }
+        // The time limits of a node on records are fixed.
+        _ => default_node(url),
+    }
+}
+
+/// A client with its own connections, as another process would have.
+pub(crate) fn redlock(url: &str) -> Redlock {
+    builder().node(open(url)).build().unwrap()
+}

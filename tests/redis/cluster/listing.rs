@@ -1,0 +1,487 @@
+//! Listing the locks of a cluster, also while its masters change.
+
+use std::{collections::HashSet, net::TcpListener, sync::Arc, time::Duration};
+
+use redlock_core::{
+    Cursor, Delivery, FailureKind, LockNode, NodeError, Runtime, Token, TokioRuntime, async_trait,
+};
+use redlock_testkit::{
+    NodeExt,
+    conformance::{Subject, assert_conforms},
+};
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, PATIENCE},
+    each_adapter,
+    server::{Cluster, Options, Server},
+};
+
+use crate::support::{
+    HOUR, cluster::partial, reports_eviction, resource, token, ttl, until, votes,
+};
+
+/// The indices of the masters, sorted by address. Listing visits them in this order.
+fn masters_in_order(cluster: &Cluster) -> Vec<usize> {
+    let mut places: Vec<_> = (0..cluster.len()).collect();
+    places.sort_by_key(|&place| address(&cluster[place]));
+    places
+}
+
+fn address(server: &Server) -> String {
+    format!("127.0.0.1:{}", server.port())
+}
+
+/// Acquires locks with the prefix `order:`, each with its own token.
+async fn hold(node: &AnyNode, locks: usize) -> HashSet<(String, Token)> {
+    let mut held = HashSet::new();
+    for name in (0..locks).map(|number| format!("order:{number}")) {
+        let mine = token(&name);
+        node.acquire(&resource(&name), &mine, ttl(HOUR))
+            .await
+            .unwrap();
+        held.insert((name, mine));
+    }
+    held
+}
+
+/// Lists these locks from a cursor on, and counts the pages.
+async fn list(
+    node: &AnyNode,
+    mut from: Option<Cursor>,
+) -> Result<(HashSet<(String, Token)>, usize), NodeError> {
+    let mut found = HashSet::new();
+    let mut pages = 0;
+    loop {
+        let page = node.list("order:", from.as_ref()).await?;
+        pages += 1;
+        assert!(page.locks.len() < 500, "{} on a page", page.locks.len());
+        for held in page.locks {
+            assert!(held.remaining.unwrap() > Duration::from_secs(1));
+            found.insert((held.resource.to_string(), held.token.unwrap()));
+        }
+        from = page.next;
+        if from.is_none() {
+            return Ok((found, pages));
+        }
+    }
+}
+
+/// Listing may fail until the client knows all masters, but is never incomplete.
+async fn expect_complete_list(node: &AnyNode, held: &HashSet<(String, Token)>) {
+    until(PATIENCE, async || match list(node, None).await {
+        Ok((found, _)) => {
+            assert_eq!(found, *held);
+            true
+        }
+        Err(_) => false,
+    })
+    .await;
+}
+
+/// The cursor after the first page.
+async fn second_page(node: &AnyNode) -> Cursor {
+    node.list("order:", None).await.unwrap().next.unwrap()
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    the_locks_of_all_masters_are_listed_in_pages
+);
+async fn the_locks_of_all_masters_are_listed_in_pages(adapter: Adapter) {
+    let cluster = Cluster::start().unwrap();
+    let node = adapter.cluster(cluster.urls());
+    let held = hold(&node, 2_000).await;
+    node.acquire(&resource("other"), &token("mine"), ttl(HOUR))
+        .await
+        .unwrap();
+    let (found, pages) = list(&node, None).await.unwrap();
+    assert_eq!(found, held);
+    assert!(pages >= 6, "{pages} pages");
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    listing_fails_if_a_master_does_not_answer
+);
+async fn listing_fails_if_a_master_does_not_answer(adapter: Adapter) {
+    let mut cluster = partial();
+    let node = adapter.cluster(cluster.urls());
+    hold(&node, 1_000).await;
+    let from = second_page(&node).await;
+    let first = masters_in_order(&cluster)[0];
+    cluster[first].kill();
+    node.list("order:", Some(&from)).await.unwrap_err();
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    listing_fails_without_a_connection_to_a_master
+);
+async fn listing_fails_without_a_connection_to_a_master(adapter: Adapter) {
+    let mut cluster = partial();
+    hold(&adapter.cluster(cluster.urls()), 100).await;
+    cluster[1].kill();
+    // The node connects while a master is down.
+    let node = adapter.cluster(cluster.urls());
+    for _ in 0..3 {
+        list(&node, None).await.unwrap_err();
+    }
+    cluster[1].restart().unwrap();
+    cluster.wait_until_ok().unwrap();
+    until(PATIENCE, async || list(&node, None).await.is_ok()).await;
+}
+
+/// Moves all slots of a master to another, while there are no locks.
+async fn move_all_slots(cluster: &Cluster, place: usize, other: usize) {
+    let nodes: String = cluster[place].cmd(&["CLUSTER", "NODES"]).unwrap();
+    let line = nodes.lines().find(|line| line.contains("myself")).unwrap();
+    let (first, last) = line.rsplit_once(' ').unwrap().1.split_once('-').unwrap();
+    let target: String = cluster[other].cmd(&["CLUSTER", "MYID"]).unwrap();
+    let is_done = |server: &Server| {
+        let info: String = server.cmd(&["CLUSTER", "INFO"]).unwrap();
+        let nodes: String = server.cmd(&["CLUSTER", "NODES"]).unwrap();
+        let line = nodes
+            .lines()
+            .find(|line| line.starts_with(&target))
+            .unwrap();
+        let has = |slot: &str| {
+            let slot: u16 = slot.parse().unwrap();
+            line.split(' ').skip(8).any(|range| {
+                let (from, to) = range.split_once('-').unwrap_or((range, range));
+                (from.parse().unwrap()..=to.parse().unwrap()).contains(&slot)
+            })
+        };
+        has(first)
+            && has(last)
+            && info.contains("cluster_slots_ok:16384\r")
+            && info.contains("cluster_state:ok")
+    };
+    until(PATIENCE, async || {
+        // Servers may have received outdated messages from each other meanwhile.
+        for server in cluster.iter().filter(|server| !is_done(server)) {
+            let _ = server.cmd::<()>(&["CLUSTER", "DELSLOTSRANGE", first, last]);
+        }
+        let _ = cluster[other].cmd::<()>(&["CLUSTER", "ADDSLOTSRANGE", first, last]);
+        cluster.iter().all(is_done)
+    })
+    .await;
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    an_unknown_master_is_found
+);
+async fn an_unknown_master_is_found(adapter: Adapter) {
+    let cluster = Cluster::start().unwrap();
+    move_all_slots(&cluster, 2, 1).await;
+    let node = adapter.cluster(cluster.urls());
+    let held = hold(&node, 30).await;
+    assert_eq!(list(&node, None).await.unwrap().0, held);
+    cluster
+        .move_slot(cluster.slot("order:7").unwrap(), 2)
+        .unwrap();
+    expect_complete_list(&node, &held).await;
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    a_master_that_has_taken_over_all_slots_is_found
+);
+/// The number of masters stays the same, and the former one still answers.
+async fn a_master_that_has_taken_over_all_slots_is_found(adapter: Adapter) {
+    let cluster = Cluster::start().unwrap();
+    move_all_slots(&cluster, 2, 1).await;
+    let lister = adapter.cluster(cluster.urls());
+    assert_eq!(list(&lister, None).await.unwrap().0, HashSet::new());
+    move_all_slots(&cluster, 1, 2).await;
+    let held = hold(&adapter.cluster(cluster.urls()), 30).await;
+    expect_complete_list(&lister, &held).await;
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    a_user_with_restricted_keys_finds_a_new_master
+);
+async fn a_user_with_restricted_keys_finds_a_new_master(adapter: Adapter) {
+    let cluster = Cluster::start().unwrap();
+    move_all_slots(&cluster, 2, 1).await;
+    for server in cluster.iter() {
+        server
+            .cmd::<()>(&["ACL", "SETUSER", "default", "resetkeys", "~order:*"])
+            .unwrap();
+    }
+    let lister = adapter.cluster(cluster.urls());
+    assert_eq!(list(&lister, None).await.unwrap().0, HashSet::new());
+    cluster
+        .move_slot(cluster.slot("order:7").unwrap(), 2)
+        .unwrap();
+    let held = hold(&adapter.cluster(cluster.urls()), 30).await;
+    expect_complete_list(&lister, &held).await;
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    a_second_master_is_found
+);
+async fn a_second_master_is_found(adapter: Adapter) {
+    let cluster = Cluster::with(2, &Options::new()).unwrap();
+    move_all_slots(&cluster, 1, 0).await;
+    let lister = adapter.cluster(cluster.urls());
+    assert_eq!(list(&lister, None).await.unwrap().0, HashSet::new());
+    cluster
+        .move_slot(cluster.slot("order:7").unwrap(), 1)
+        .unwrap();
+    let held = hold(&adapter.cluster(cluster.urls()), 30).await;
+    expect_complete_list(&lister, &held).await;
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    a_cursor_for_other_masters_is_rejected
+);
+async fn a_cursor_for_other_masters_is_rejected(adapter: Adapter) {
+    let cluster = Cluster::start().unwrap();
+    let node = adapter.cluster(cluster.urls());
+    let held = hold(&node, 600).await;
+    let from = String::from_utf8(second_page(&node).await.as_bytes().to_vec()).unwrap();
+
+    // This listener detects any attempt to connect to an address outside the cluster.
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let elsewhere = listener.local_addr().unwrap().to_string();
+    let connections = || {
+        cluster
+            .iter()
+            .map(|server| server.connections().unwrap())
+            .collect::<Vec<_>>()
+    };
+    let before = connections();
+    let first = address(&cluster[masters_in_order(&cluster)[0]]);
+    let mut errors = Vec::new();
+    for made_up in [&*elsewhere, "nowhere:1", "nowhere", ""] {
+        let cursor = Cursor::new(from.replace(&first, made_up).into_bytes());
+        errors.push(node.list("order:", Some(&cursor)).await.unwrap_err());
+        assert!(votes(&node).await);
+    }
+    let (found, _) = list(&node, None).await.unwrap();
+    assert_eq!(found, held);
+    assert_eq!(connections(), before);
+    listener.accept().unwrap_err();
+    for error in errors {
+        assert_eq!(
+            (error.kind(), error.delivery()),
+            (FailureKind::Rejected, Delivery::NotSent)
+        );
+        assert!(
+            error.to_string().contains("the cluster's masters changed"),
+            "{error}"
+        );
+    }
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    listing_fails_if_a_master_is_replaced_meanwhile
+);
+async fn listing_fails_if_a_master_is_replaced_meanwhile(adapter: Adapter) {
+    for turn in [0, 2] {
+        let cluster = Cluster::start().unwrap();
+        let node = adapter.cluster(cluster.urls());
+        let held = hold(&node, 1_200).await;
+        let from = second_page(&node).await;
+        let place = masters_in_order(&cluster)[turn];
+        let _new = cluster.replace(place).unwrap();
+
+        // The client does not know about the change, and the former master still answers.
+        let error = list(&node, Some(from.clone())).await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+        // The client notices it after a while.
+        until(
+            PATIENCE,
+            async || matches!(list(&node, None).await, Ok((all, _)) if all == held),
+        )
+        .await;
+        let error = list(&node, Some(from)).await.unwrap_err();
+        assert!(
+            error.to_string().contains("the cluster's masters changed"),
+            "{error}"
+        );
+    }
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    listing_fails_while_keys_are_moving
+);
+async fn listing_fails_while_keys_are_moving(adapter: Adapter) {
+    let cluster = Cluster::start().unwrap();
+    let node = adapter.cluster(cluster.urls());
+    let held = hold(&node, 30).await;
+    let slot = cluster.slot("order:7").unwrap();
+    let source = cluster.owner(slot).unwrap();
+    let target = (source + 1) % 3;
+    cluster.begin_move(slot, target).unwrap();
+    let port = cluster[target].port().to_string();
+    let migrate = ["MIGRATE", "127.0.0.1", &port, "order:7", "0", "5000"];
+    cluster[source].cmd::<()>(&migrate).unwrap();
+    let error = list(&node, None).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+    cluster.finish_move(slot, target).unwrap();
+    until(
+        PATIENCE,
+        async || matches!(list(&node, None).await, Ok((all, _)) if all == held),
+    )
+    .await;
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    a_failed_listing_keeps_the_connections
+);
+async fn a_failed_listing_keeps_the_connections(adapter: Adapter) {
+    let cluster = Cluster::start().unwrap();
+    let node = adapter.cluster(cluster.urls());
+    hold(&node, 30).await;
+    let [target, source, third] = masters_in_order(&cluster)[..] else {
+        panic!("there are not three masters")
+    };
+    let is_there = |name: &str| cluster.owner(cluster.slot(name).unwrap()).unwrap() == source;
+    let mut orders = (0..30).map(|number| format!("order:{number}"));
+    let order = orders.find(|name| is_there(name)).unwrap();
+    cluster
+        .begin_move(cluster.slot(&order).unwrap(), target)
+        .unwrap();
+    let port = cluster[target].port().to_string();
+    let migrate = ["MIGRATE", "127.0.0.1", &port, &order, "0", "5000"];
+    cluster[source].cmd::<()>(&migrate).unwrap();
+
+    let before = cluster[third].connections().unwrap();
+    for _ in 0..3 {
+        list(&node, None).await.unwrap_err();
+        assert!(votes(&node).await);
+    }
+    let after = cluster[third].connections().unwrap();
+    // The client library may have opened an extra connection to discover masters.
+    assert!(
+        before.iter().any(|connection| after.contains(connection)),
+        "{before:?}, {after:?}"
+    );
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    listing_fails_if_the_cluster_is_down
+);
+async fn listing_fails_if_the_cluster_is_down(adapter: Adapter) {
+    let mut cluster = Cluster::start().unwrap();
+    hold(&adapter.cluster(cluster.urls()), 30).await;
+    let page = |server: &Server| {
+        let words = [
+            "EVAL",
+            include_str!("../../../redlock-redis/src/scripts/list.lua"),
+            "0",
+            "order:*",
+            "0",
+            "1000",
+            "1024",
+            "0",
+        ];
+        server.cmd::<()>(&words).map_err(|error| error.to_string())
+    };
+    page(&cluster[0]).unwrap();
+    // With this timeout from the start, a busy machine could take the cluster down too early.
+    for server in cluster.iter() {
+        server
+            .cmd::<()>(&["CONFIG", "SET", "cluster-node-timeout", "500"])
+            .unwrap();
+    }
+    cluster[1].kill();
+    until(PATIENCE, async || {
+        page(&cluster[0]).is_err_and(|error| error.contains("cannot be read"))
+    })
+    .await;
+}
+
+/// The masters of a cluster, as a subject of the conformance suite.
+struct Masters<'a> {
+    adapter: Adapter,
+    cluster: &'a Cluster,
+}
+
+#[async_trait]
+impl Subject for Masters<'_> {
+    async fn open(&self) -> Arc<dyn LockNode> {
+        Arc::new(self.adapter.cluster(self.cluster.urls()))
+    }
+
+    fn runtime(&self) -> Arc<dyn Runtime> {
+        Arc::new(TokioRuntime::new())
+    }
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    a_cluster_conforms_to_the_rules_for_lists
+);
+async fn a_cluster_conforms_to_the_rules_for_lists(adapter: Adapter) {
+    let cluster = Cluster::start().unwrap();
+    for rule in RULES {
+        for master in cluster.iter() {
+            master.cmd::<()>(&["FLUSHALL"]).unwrap();
+        }
+        assert_conforms(
+            rule,
+            &Masters {
+                adapter,
+                cluster: &cluster,
+            },
+            &[],
+        )
+        .await;
+    }
+}
+
+const RULES: [&str; 8] = [
+    "list_returns_all_locks",
+    "list_filters_by_prefix",
+    "list_excludes_counters",
+    "long_list_spans_multiple_pages",
+    "list_is_complete_despite_concurrent_changes",
+    "reset_deletes_lock_and_returns_token",
+    "reset_invalidates_old_token",
+    "reset_notifies_subscribers",
+];
+
+each_adapter!(
+    #[ignore = "cluster"]
+    masters_that_report_no_host_are_checked_and_listed
+);
+async fn masters_that_report_no_host_are_checked_and_listed(adapter: Adapter) {
+    let options = Options::new().args(["--cluster-preferred-endpoint-type", "unknown-endpoint"]);
+    let cluster = Cluster::with(3, &options).unwrap();
+    for (name, value) in [("maxmemory", "1gb"), ("maxmemory-policy", "volatile-lru")] {
+        cluster[2]
+            .cmd::<()>(&["CONFIG", "SET", name, value])
+            .unwrap();
+    }
+    let node = adapter.cluster([cluster[0].url()]);
+    let held = hold(&node, 30).await;
+    assert_eq!(list(&node, None).await.unwrap().0, held);
+    assert!(reports_eviction(&node));
+}
+
+/// The server reports an empty host. `fred` would connect to that, so it needs an announced one.
+#[tokio::test]
+#[ignore = "cluster"]
+async fn a_cluster_of_one_server_is_listed() {
+    let announced = Options::new().args(["--cluster-announce-ip", "127.0.0.1"]);
+    for (adapter, options) in [
+        (Adapter::REDIS_RS, Options::new()),
+        (Adapter::FRED, announced),
+    ] {
+        let cluster = Cluster::with(1, &options).unwrap();
+        let node = adapter.cluster(cluster.urls());
+        let held = hold(&node, 3).await;
+        assert_eq!(list(&node, None).await.unwrap().0, held);
+    }
+}

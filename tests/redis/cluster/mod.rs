@@ -1,0 +1,9 @@
+//! Verifies locking against a real Redis Cluster, which acts as a single node.
+
+mod failover;
+mod fred;
+mod listing;
+mod node;
+mod notifications;
+mod redis_rs;
+mod resharding;

@@ -1,0 +1,307 @@
+//! Clusters, where the `redis` crate routes the commands and survives the loss of a master.
+
+use std::{collections::HashSet, time::Duration};
+
+use futures::StreamExt;
+use redis::cluster::ClusterClient;
+use redlock_core::{Delivery, FailureKind, KeyState, LockNode, RestartPolicy, Vote};
+use redlock_testkit::NodeExt;
+use redlocks::{adapter::Durability, redis_rs::RedisNode};
+use redlocks_tests::{
+    adapter::{PATIENCE, cluster_url, patient},
+    server::{Cluster, Server},
+};
+use tokio::time::timeout;
+
+use crate::support::{
+    HOUR, RETURN,
+    cluster::{disconnect_clients, name_on, partial, votes_on},
+    exists, resource, token, ttl, until,
+};
+
+fn node(cluster: &Cluster) -> RedisNode {
+    patient(RedisNode::open(cluster_url(cluster.urls())).unwrap())
+}
+
+#[tokio::test]
+#[ignore = "cluster"]
+async fn a_borrowed_cluster_connection_supports_neither_a_quarantine_nor_durability() {
+    let cluster = Cluster::start().unwrap();
+    let client = ClusterClient::builder(cluster.urls()).connection_timeout(PATIENCE);
+    let connection = client
+        .build()
+        .unwrap()
+        .get_async_connection()
+        .await
+        .unwrap();
+    let node = RedisNode::new(connection).unwrap();
+    for error in [
+        node.clone()
+            .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) })
+            .unwrap_err(),
+        node.durable(Durability::replicated(1, PATIENCE))
+            .unwrap_err(),
+    ] {
+        assert!(
+            error.to_string().contains("use independent servers"),
+            "{error}"
+        );
+    }
+}
+
+#[tokio::test]
+#[ignore = "cluster"]
+async fn resources_on_all_masters_can_be_locked() {
+    let cluster = Cluster::start().unwrap();
+    let node = node(&cluster);
+    assert_eq!(
+        node.label(),
+        format!("cluster:127.0.0.1:{}", cluster[0].port())
+    );
+    let mine = token("mine");
+    let theirs = token("theirs");
+    let mut masters = HashSet::new();
+    node.check().await.unwrap();
+    for server in cluster.iter() {
+        server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
+    }
+    for n in 0..200 {
+        let name = format!("resource-{n}");
+        masters.insert(cluster.owner(cluster.slot(&name).unwrap()).unwrap());
+        let name = resource(&name);
+        assert_eq!(
+            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
+        assert_eq!(
+            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
+        for refused in [
+            node.acquire(&name, &theirs, ttl(HOUR)).await.unwrap(),
+            node.extend(&name, &theirs, ttl(HOUR)).await.unwrap(),
+            node.release(&name, &theirs).await.unwrap(),
+        ] {
+            assert!(matches!(refused, Vote::Refused(_)), "{refused:?}");
+        }
+        assert_eq!(
+            node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
+            Vote::granted()
+        );
+        assert!(matches!(
+            node.inspect(&name).await.unwrap(),
+            KeyState::Held { .. }
+        ));
+        assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
+        assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
+    }
+    assert_eq!(masters.len(), 3);
+    // The scripts were preloaded on every master, so no request had to fall back to `EVAL`.
+    for server in cluster.iter() {
+        assert!(server.calls("evalsha").unwrap() > 0);
+        let errors: String = server.cmd(&["INFO", "errorstats"]).unwrap();
+        assert!(!errors.contains("NOSCRIPT"), "{errors}");
+    }
+    assert!(node.info().server_id().is_some());
+}
+
+#[tokio::test]
+#[ignore = "cluster"]
+async fn a_dead_master_affects_only_its_own_resources() {
+    let mut cluster = partial();
+    let node = node(&cluster);
+    let lost = name_on(&cluster, 0);
+    let kept = name_on(&cluster, 1);
+    assert!(votes_on(&node, &lost).await && votes_on(&node, &kept).await);
+    cluster[0].kill();
+    let name = resource(&lost);
+    let mine = token("mine");
+    let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Closed, "{error}");
+    for _ in 0..50 {
+        assert!(!votes_on(&node, &lost).await);
+    }
+    until(RETURN, || votes_on(&node, &kept)).await;
+    cluster[0].restart().unwrap();
+    // The server joins the cluster after two seconds.
+    cluster.wait_until_ok().unwrap();
+    until(RETURN, || votes_on(&node, &lost)).await;
+}
+
+/// When a master dies, the `redis` crate retries on other members and returns their redirection,
+/// whether or not the master executed the command first.
+#[tokio::test]
+#[ignore = "cluster"]
+async fn redirection_to_dead_master_is_not_reported_as_unsent() {
+    let mut cluster = partial();
+    let node = node(&cluster);
+    let name = resource(&name_on(&cluster, 0));
+    node.check().await.unwrap();
+    cluster[0].kill();
+    until(PATIENCE, async || {
+        let vote = node.acquire(&name, &token("mine"), ttl(HOUR)).await;
+        let error = vote.unwrap_err();
+        assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
+        error.kind() == FailureKind::Resharding
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "cluster"]
+async fn error_reply_to_resend_does_not_disable_resending() {
+    let cluster = Cluster::start().unwrap();
+    let node = node(&cluster);
+    let list = name_on(&cluster, 0);
+    cluster[0].cmd::<()>(&["RPUSH", &list, "item"]).unwrap();
+    node.check().await.unwrap();
+    disconnect_clients(&cluster);
+    node.inspect(&resource(&list)).await.unwrap_err();
+    disconnect_clients(&cluster);
+    assert!(votes_on(&node, "r").await);
+}
+
+#[tokio::test]
+#[ignore = "cluster"]
+async fn cancelled_acquire_is_not_resent_after_its_release() {
+    let cluster = partial();
+    let node = node(&cluster);
+    let name = resource(&name_on(&cluster, 0));
+    let mine = token("mine");
+    node.check().await.unwrap();
+    disconnect_clients(&cluster);
+    // The resend waits for every master to reconnect, so pausing them holds it back.
+    cluster.iter().for_each(Server::stop);
+    let acquire = node.acquire(&name, &mine, ttl(HOUR));
+    let vote = timeout(Duration::from_millis(300), acquire).await;
+    assert!(vote.is_err(), "{vote:?}");
+
+    let resume = async { cluster.iter().for_each(Server::cont) };
+    let (released, ()) = tokio::join!(node.release(&name, &mine), resume);
+    released.unwrap();
+    // A pending resend would arrive during these round trips to the masters.
+    for index in 0..cluster.len() {
+        let other = resource(&name_on(&cluster, index));
+        node.inspect(&other).await.unwrap();
+    }
+    assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
+}
+
+#[tokio::test]
+#[ignore = "cluster"]
+async fn a_master_that_hangs_affects_only_its_own_resources() {
+    let cluster = partial();
+    let node = node(&cluster).response_timeout(Duration::from_millis(100));
+    let lost = name_on(&cluster, 0);
+    let kept = name_on(&cluster, 1);
+    for name in [&lost, &kept] {
+        until(PATIENCE, || votes_on(&node, name)).await;
+    }
+    let before = cluster[0].calls("set").unwrap();
+    cluster[0].stop();
+    let name = resource(&lost);
+    let mine = token("mine");
+    let late = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
+    assert_eq!(late.delivery(), Delivery::Unknown);
+    let late = node.release(&name, &mine).await.unwrap_err();
+    assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
+    until(RETURN, || votes_on(&node, &kept)).await;
+    cluster[0].cont();
+    until(PATIENCE, async || node.inspect(&name).await.is_ok()).await;
+    assert!(
+        !exists(&cluster[0], &lost),
+        "the release was executed before its acquire"
+    );
+    assert_eq!(
+        cluster[0].calls("set").unwrap(),
+        before + 1,
+        "a command was sent twice"
+    );
+}
+
+#[tokio::test]
+#[ignore = "cluster"]
+async fn one_reachable_server_is_enough_to_find_the_cluster() {
+    let mut cluster = partial();
+    let kept = name_on(&cluster, 1);
+    // Otherwise, the last master stops serving ten seconds after it has lost the others.
+    cluster[1]
+        .cmd::<()>(&["CONFIG", "SET", "cluster-node-timeout", "600000"])
+        .unwrap();
+    cluster[0].kill();
+    let node = node(&cluster);
+    until(PATIENCE, || votes_on(&node, &kept)).await;
+    cluster[2].stop();
+    let node = RedisNode::open(cluster_url(cluster.urls())).unwrap();
+    until(PATIENCE, || votes_on(&node, &kept)).await;
+}
+
+#[tokio::test]
+#[ignore = "cluster"]
+async fn subscriptions_continue_on_another_server() {
+    let mut cluster = partial();
+    let node = node(&cluster);
+    let name = resource(&name_on(&cluster, 2));
+    let mut notifications = node.subscribe_to(&name, None).await.unwrap();
+    let has_subscriber = |place: usize| {
+        let clients: String = cluster[place]
+            .cmd(&["CLIENT", "LIST", "TYPE", "pubsub"])
+            .unwrap();
+        !clients.is_empty()
+    };
+    let place = (0..3).find(|place| has_subscriber(*place)).unwrap();
+    // A subscriber sets a flag beside the lock, so the lock's own master must be up.
+    let name = resource(&name_on(&cluster, (place + 1) % 3));
+    cluster[place].kill();
+    assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
+    until(RETURN, || async {
+        node.subscribe_to(&name, None).await.is_ok()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_server_without_cluster_support_is_rejected() {
+    let server = Server::start().unwrap();
+    let node = patient(RedisNode::open(cluster_url([server.url()])).unwrap());
+    let error = node.inspect(&resource("r")).await.unwrap_err();
+    assert_eq!(error.delivery(), Delivery::NotSent);
+    assert!(
+        error.to_string().contains("cluster support disabled"),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+#[ignore = "cluster"]
+async fn a_cluster_client_locks_on_all_masters() {
+    let cluster = Cluster::start().unwrap();
+    let client = ClusterClient::new(cluster.urls()).unwrap();
+    let node = patient(RedisNode::new(client).unwrap());
+    for place in 0..cluster.len() {
+        assert!(votes_on(&node, &name_on(&cluster, place)).await);
+    }
+    let listener = redis::Client::open(cluster[0].url()).unwrap();
+    let node = node.subscribe_with(listener).unwrap();
+    let name = resource("r");
+    let mut notifications = node.subscribe_to(&name, None).await.unwrap();
+    node.notify(&name).await.unwrap();
+    timeout(PATIENCE, notifications.next())
+        .await
+        .unwrap()
+        .unwrap();
+}
+
+#[tokio::test]
+async fn the_error_of_a_cluster_client_contains_no_password() {
+    let server = Server::start().unwrap();
+    let url = format!("redis://:hunter2@127.0.0.1:{}", server.port());
+    let node = patient(RedisNode::new(ClusterClient::new([url]).unwrap()).unwrap());
+    let error = node.check().await.unwrap_err();
+    let shown = format!("{error} {error:?} {node:?}");
+    assert!(
+        shown.contains("credentials") && !shown.contains("hunter2"),
+        "{shown}"
+    );
+}

@@ -1,0 +1,5 @@
+//! Verifies locking against a real Redis Sentinel deployment, which acts as a single node.
+
+mod fred;
+mod node;
+mod redis_rs;

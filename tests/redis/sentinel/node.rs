@@ -1,0 +1,411 @@
+//! A node that finds its server through Sentinel, and follows the master after a failover.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures::StreamExt;
+use redlock_core::{FailureKind, LockNode, RestartPolicy, Vote};
+use redlock_testkit::NodeExt;
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, PATIENCE},
+    each_adapter,
+    server::{Sentinel, Server},
+};
+use tokio::{task::spawn_blocking, time::timeout};
+
+use crate::support::{
+    HOUR, RETURN, exists, resource, subscribe_with_retries, token, ttl, until, votes,
+};
+
+each_adapter!(after_a_failover_the_promoted_replica_votes);
+async fn after_a_failover_the_promoted_replica_votes(adapter: Adapter) {
+    let mut deployment = Sentinel::start(1, 3).unwrap();
+    let node = adapter.sentinel(&deployment);
+    until(PATIENCE, || votes(&node)).await;
+    let before = node.info().server_id();
+    assert!(before.is_some());
+    // The node sends no requests during the failover.
+    let deployment = spawn_blocking(move || {
+        deployment.fail_over().unwrap();
+        deployment
+    });
+    let deployment = deployment.await.unwrap();
+    until(RETURN, || votes(&node)).await;
+    assert_ne!(node.info().server_id(), before);
+    let name = resource("after");
+    node.acquire(&name, &token("mine"), ttl(HOUR))
+        .await
+        .unwrap();
+    assert!(exists(deployment.master().unwrap(), "after"));
+}
+
+/// Sends requests during an event, and checks that the node votes after it.
+async fn votes_after(node: &AnyNode, event: impl FnOnce() + Send + 'static) {
+    let happens = spawn_blocking(event);
+    while !happens.is_finished() {
+        votes(node).await;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    happens.await.unwrap();
+    until(RETURN, || votes(node)).await;
+}
+
+each_adapter!(after_a_promotion_the_node_leaves_a_master_that_hangs);
+async fn after_a_promotion_the_node_leaves_a_master_that_hangs(adapter: Adapter) {
+    let deployment = Arc::new(Sentinel::start(1, 3).unwrap());
+    // A request that was sent to the hanging master ends only with its timeout.
+    let node = adapter
+        .sentinel(&deployment)
+        .response_timeout(Duration::from_millis(500));
+    until(PATIENCE, || votes(&node)).await;
+    let before = node.info().server_id();
+    let hangs = Arc::clone(&deployment);
+    votes_after(&node, move || {
+        let master = hangs.master().unwrap();
+        master.stop();
+        hangs.wait_for_promotion(master.port()).unwrap();
+    })
+    .await;
+    assert_ne!(node.info().server_id(), before);
+}
+
+each_adapter!(the_node_leaves_a_former_master_that_still_grants_locks);
+async fn the_node_leaves_a_former_master_that_still_grants_locks(adapter: Adapter) {
+    let deployment = Arc::new(
+        spawn_blocking(|| Sentinel::start(1, 3).unwrap())
+            .await
+            .unwrap(),
+    );
+    let node = adapter.sentinel(&deployment);
+    until(PATIENCE, || votes(&node)).await;
+    let before = node.info().server_id();
+    let demotes = Arc::clone(&deployment);
+    votes_after(&node, move || {
+        let former = demotes.master().unwrap().port();
+        demotes.switch().unwrap();
+        demotes.wait_for_promotion(former).unwrap();
+    })
+    .await;
+    // The node must follow the sentinels' message. After about ten seconds, its periodic query or
+    // the demotion of the former master would move it too.
+    until(Duration::from_secs(5), || async {
+        votes(&node).await && node.info().server_id() != before
+    })
+    .await;
+}
+
+each_adapter!(after_a_short_hang_the_connection_and_the_order_are_kept);
+async fn after_a_short_hang_the_connection_and_the_order_are_kept(adapter: Adapter) {
+    let deployment = Sentinel::start(0, 1).unwrap();
+    let node = adapter
+        .sentinel(&deployment)
+        .response_timeout(Duration::from_millis(50));
+    until(PATIENCE, || votes(&node)).await;
+    let master = deployment.master().unwrap();
+    let connections = || -> Vec<u64> {
+        let clients: String = master.cmd(&["CLIENT", "LIST", "TYPE", "normal"]).unwrap();
+        let others = clients.lines().filter(|line| !line.contains("cmd=client"));
+        others
+            .map(|line| line[3..].split(' ').next().unwrap().parse().unwrap())
+            .collect()
+    };
+    // The node's connection is the newest one, because the sentinels connected earlier.
+    let own = connections().into_iter().max().unwrap();
+    let name = resource("r");
+    let mine = token("mine");
+    master.stop();
+    let late = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
+    let late = node.release(&name, &mine).await.unwrap_err();
+    assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
+    // Wait long enough for an unwanted reconnect to show up.
+    tokio::time::sleep(Duration::from_millis(400)).await;
+    master.cont();
+    until(PATIENCE, || votes(&node)).await;
+    assert!(
+        !exists(master, "r"),
+        "the release was executed before its acquire"
+    );
+    assert!(connections().contains(&own), "the node has reconnected");
+}
+
+each_adapter!(the_master_is_found_although_sentinels_hang_or_are_dead);
+/// The unit tests of `SentinelConnector` check how long the lookup takes, in virtual time.
+async fn the_master_is_found_although_sentinels_hang_or_are_dead(adapter: Adapter) {
+    let mut deployment = Sentinel::start(0, 5).unwrap();
+    deployment.sentinels()[0].stop();
+    deployment.sentinels()[1].kill();
+    for _ in 0..3 {
+        let node = adapter.sentinel(&deployment);
+        until(RETURN, || votes(&node)).await;
+    }
+    // Now fewer than half of the sentinels answer, so the lookup waits two seconds for the others.
+    deployment.sentinels()[2].stop();
+    let node = adapter.sentinel(&deployment);
+    until(RETURN, || votes(&node)).await;
+}
+
+each_adapter!(dropping_the_node_closes_its_connections_to_sentinels);
+async fn dropping_the_node_closes_its_connections_to_sentinels(adapter: Adapter) {
+    let mut deployment = Sentinel::start(0, 1).unwrap();
+    let node = adapter.sentinel(&deployment);
+    let sentinel = &deployment.sentinels()[0];
+    let clients = || -> String { sentinel.cmd(&["CLIENT", "LIST"]).unwrap() };
+    let count = |field| clients().matches(field).count();
+    let connections = || [count("cmd=sentinel"), count(" sub=1 ")];
+    until(PATIENCE, || votes(&node)).await;
+    until(PATIENCE, async || connections() == [1, 1]).await;
+    drop(node);
+    until(PATIENCE, async || connections() == [0, 0]).await;
+}
+
+each_adapter!(waiters_open_no_further_connections_to_sentinels);
+async fn waiters_open_no_further_connections_to_sentinels(adapter: Adapter) {
+    let mut deployment = Sentinel::start(0, 1).unwrap();
+    let node = adapter.sentinel(&deployment);
+    let sentinel = &deployment.sentinels()[0];
+    // The number of connections since the start, without those that this test has opened.
+    let mut own = 0;
+    let mut opened = || {
+        own += 1;
+        sentinel.cmd::<u64>(&["CLIENT", "ID"]).unwrap() - own
+    };
+    let before = opened();
+    until(PATIENCE, || votes(&node)).await;
+    for _ in 0..3 {
+        drop(subscribe_with_retries(&node, "r").await);
+        // The node closes its unused subscription to the master in this time.
+        tokio::time::sleep(Duration::from_millis(700)).await;
+    }
+    let opened = opened() - before;
+    assert!(opened <= 2, "{opened} connections");
+}
+
+each_adapter!(a_new_runtime_gets_new_connections_to_sentinels);
+async fn a_new_runtime_gets_new_connections_to_sentinels(adapter: Adapter) {
+    let deployment = Sentinel::start(0, 1).unwrap();
+    let node = adapter.sentinel(&deployment);
+    for _ in 0..2 {
+        let node = node.clone();
+        let checked = spawn_blocking(move || {
+            let runtime = tokio::runtime::Runtime::new().unwrap();
+            runtime.block_on(node.check())
+        });
+        checked.await.unwrap().unwrap();
+    }
+}
+
+each_adapter!(
+    #[ignore = "slow"]
+    after_a_switch_subscriptions_move_to_the_new_master
+);
+async fn after_a_switch_subscriptions_move_to_the_new_master(adapter: Adapter) {
+    let deployment = Arc::new(
+        spawn_blocking(|| Sentinel::start(1, 3).unwrap())
+            .await
+            .unwrap(),
+    );
+    // Both nodes subscribe, but only `active` also sends requests.
+    let active = adapter.sentinel(&deployment);
+    let passive = adapter.sentinel(&deployment);
+    until(PATIENCE, || votes(&active)).await;
+    let name = resource("r");
+    let mut all = [
+        subscribe_with_retries(&active, "r").await,
+        subscribe_with_retries(&passive, "r").await,
+    ];
+    let switching = Arc::clone(&deployment);
+    let switched = spawn_blocking(move || {
+        let former = switching.master().unwrap().port();
+        switching.switch().unwrap();
+        switching.wait_for_promotion(former).unwrap();
+    });
+    switched.await.unwrap();
+    for notifications in &mut all {
+        assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
+    }
+    for node in [&active, &passive] {
+        // A new connection for commands may end the subscriptions again.
+        until(PATIENCE, || votes(node)).await;
+        let mut notifications = subscribe_with_retries(node, "r").await;
+        let master = deployment.master().unwrap();
+        let channels: Vec<String> = master.cmd(&["PUBSUB", "CHANNELS", "redlocks:*"]).unwrap();
+        assert_eq!(channels.len(), 1);
+        node.notify(&name).await.unwrap();
+        assert!(
+            timeout(PATIENCE, notifications.next())
+                .await
+                .unwrap()
+                .is_some()
+        );
+    }
+}
+
+each_adapter!(subscriptions_to_a_healthy_former_master_end);
+async fn subscriptions_to_a_healthy_former_master_end(adapter: Adapter) {
+    let mut deployment = Sentinel::start(0, 1).unwrap();
+    let other = Server::start().unwrap();
+    let node = adapter.sentinel(&deployment);
+    let port = other.port().to_string();
+    let mut notifications = subscribe_with_retries(&node, "r").await;
+    let sentinel = &deployment.sentinels()[0];
+    // The sentinel does not publish this change.
+    sentinel
+        .cmd::<()>(&["SENTINEL", "REMOVE", Sentinel::NAME])
+        .unwrap();
+    let monitor = [
+        "SENTINEL",
+        "MONITOR",
+        Sentinel::NAME,
+        "127.0.0.1",
+        &port,
+        "1",
+    ];
+    sentinel.cmd::<()>(&monitor).unwrap();
+    // Skip ahead to the node's next periodic query of the sentinel.
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(6)).await;
+    tokio::time::resume();
+    assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
+    // A waiter makes an attempt before it subscribes again.
+    until(PATIENCE, async || {
+        votes(&node).await && other.calls("set").unwrap() > 0
+    })
+    .await;
+    let mut notifications = subscribe_with_retries(&node, "r").await;
+    other
+        .cmd::<()>(&["PUBLISH", "redlocks:released:{r}", "-"])
+        .unwrap();
+    assert!(
+        timeout(PATIENCE, notifications.next())
+            .await
+            .unwrap()
+            .is_some()
+    );
+}
+
+async fn start(adapter: Adapter) -> (Arc<Sentinel>, AnyNode) {
+    let deployment = spawn_blocking(|| Sentinel::start(1, 3).unwrap())
+        .await
+        .unwrap();
+    let node = adapter.sentinel(&deployment);
+    until(PATIENCE, || votes(&node)).await;
+    (Arc::new(deployment), node)
+}
+
+each_adapter!(
+    #[ignore = "slow"]
+    subscriptions_end_with_the_master_and_continue_with_the_next
+);
+async fn subscriptions_end_with_the_master_and_continue_with_the_next(adapter: Adapter) {
+    let (deployment, node) = start(adapter).await;
+    let name = resource("r");
+    let mine = token("mine");
+    let mut notifications = subscribe_with_retries(&node, "r").await;
+    let hangs = Arc::clone(&deployment);
+    let happens = spawn_blocking(move || {
+        let master = hangs.master().unwrap();
+        master.stop();
+        hangs.wait_for_promotion(master.port()).unwrap();
+    });
+    assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
+    happens.await.unwrap();
+    until(PATIENCE, || async {
+        let Ok(mut notifications) = node.subscribe_to(&name, None).await else {
+            return false;
+        };
+        let Ok(Vote::Granted { .. }) = node.acquire(&name, &mine, ttl(HOUR)).await else {
+            return false;
+        };
+        node.release_and_notify(&name, &mine).await.is_ok()
+            && timeout(PATIENCE, notifications.next())
+                .await
+                .unwrap()
+                .is_some()
+    })
+    .await;
+}
+
+each_adapter!(
+    #[ignore = "slow"]
+    with_a_quarantine_a_promoted_replica_waits_for_lost_locks
+);
+/// The promoted replica is missing two locks. Without a quarantine, another client acquires the
+/// first lock immediately. With a quarantine, the second lock is only granted after its TTL.
+async fn with_a_quarantine_a_promoted_replica_waits_for_lost_locks(adapter: Adapter) {
+    let deployment = spawn_blocking(|| Sentinel::start(1, 3).unwrap())
+        .await
+        .unwrap();
+    let max_ttl = ttl(5_000);
+    let policy = RestartPolicy::Quarantine { max_ttl };
+    let trusting = adapter.sentinel(&deployment);
+    let cautious = adapter
+        .sentinel(&deployment)
+        .restart_policy(policy)
+        .unwrap();
+    until(PATIENCE, async || cautious.check().await.is_ok()).await;
+
+    let [given, kept] = ["given", "kept"].map(resource);
+    let mine = token("mine");
+    let theirs = token("theirs");
+    let taken = Instant::now();
+    for (node, name) in [(&trusting, &given), (&cautious, &kept)] {
+        until(PATIENCE, async || {
+            node.acquire(name, &mine, max_ttl).await.is_ok()
+        })
+        .await;
+    }
+    let deployment = spawn_blocking(move || {
+        let mut deployment = deployment;
+        delete_on_replica(&deployment.servers()[1], &["given", "kept"]);
+        deployment.fail_over().unwrap();
+        deployment
+    });
+    let mut deployment = deployment.await.unwrap();
+    assert!(deployment.servers()[1].port() == deployment.master().unwrap().port());
+
+    let granted = async || {
+        matches!(
+            trusting.acquire(&given, &theirs, max_ttl).await,
+            Ok(Vote::Granted { .. })
+        )
+    };
+    until(PATIENCE, granted).await;
+    let mut quarantined = 0;
+    loop {
+        match cautious.acquire(&kept, &theirs, max_ttl).await {
+            Ok(vote) => {
+                assert_eq!(vote, Vote::granted());
+                break;
+            }
+            Err(error) if error.kind() == FailureKind::Quarantined => {
+                quarantined += 1;
+            }
+            // The node has not found the new master yet.
+            Err(_) => {}
+        }
+        assert!(taken.elapsed() < 2 * PATIENCE, "the node does not vote");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let took = taken.elapsed();
+    assert!(took >= max_ttl.get(), "granted again after {took:?}");
+    assert!(quarantined > 0, "the server was not in quarantine");
+}
+
+/// Deletes keys on a replica, as if its connection to the master had ended earlier.
+fn delete_on_replica(replica: &Server, keys: &[&str]) {
+    replica
+        .cmd::<()>(&["CONFIG", "SET", "replica-read-only", "no"])
+        .unwrap();
+    for key in keys {
+        let since = Instant::now();
+        while !exists(replica, key) {
+            assert!(since.elapsed() < PATIENCE, "{key} was not replicated");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        replica.cmd::<u64>(&["DEL", key]).unwrap();
+    }
+}

@@ -1,0 +1,92 @@
+//! The URLs of sentinels, with their logins and errors.
+
+use redlock_core::{Delivery, FailureKind, LockNode};
+use redlock_testkit::NodeExt;
+use redlocks::redis_rs::RedisNode;
+use redlocks_tests::{
+    adapter::{PATIENCE, patient, sentinel_url},
+    server::{Options, Sentinel},
+};
+
+use crate::support::{HOUR, RETURN, exists, resource, token, ttl, until, votes};
+
+fn open(url: &str) -> RedisNode {
+    patient(RedisNode::open(url).unwrap())
+}
+
+fn node(deployment: &Sentinel) -> RedisNode {
+    open(&sentinel_url(Sentinel::NAME, &deployment.urls()))
+}
+
+#[tokio::test]
+async fn without_sentinels_the_node_is_unreachable() {
+    let mut deployment = Sentinel::start(0, 1).unwrap();
+    let node = node(&deployment);
+    assert_eq!(node.label(), "sentinel:main");
+    let name = resource("r");
+    let mine = token("mine");
+    deployment.sentinels()[0].kill();
+    let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
+    assert_eq!(error.delivery(), Delivery::NotSent);
+    assert!(
+        error.to_string().contains("no sentinel responded"),
+        "{error}"
+    );
+    deployment.sentinels()[0].restart().unwrap();
+    until(RETURN, || votes(&node)).await;
+
+    let unknown = open(&sentinel_url("unknown", &deployment.urls()));
+    let error = unknown.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+    let words = "sentinel:unknown rejected the request: the sentinels do not monitor a master with this name";
+    assert_eq!(error.to_string(), words);
+}
+
+#[tokio::test]
+async fn sentinels_and_master_have_separate_passwords() {
+    let of_servers = Options::new().password("secret");
+    let of_sentinels = Options::new().password("w0rd");
+    let deployment = Sentinel::with(0, 1, &of_servers, &of_sentinels).unwrap();
+    let url = sentinel_url(Sentinel::NAME, &deployment.urls()).replace("://", "://:secret@");
+    let node = open(&url.replace('?', "/3?"));
+    assert!(votes(&node).await);
+    let name = resource("r");
+    let mine = token("mine");
+    let error = open(&url.replace(":secret@", ":w0rd@"))
+        .acquire(&name, &mine, ttl(HOUR))
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+
+    let node = open(&url.replace("&sentinelPassword=w0rd", ""));
+    let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
+    assert!(
+        error.to_string().contains("no sentinel responded"),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn more_than_half_of_the_sentinels_must_name_the_same_master() {
+    let one = Sentinel::start(0, 2).unwrap();
+    let other = Sentinel::start(0, 1).unwrap();
+    let urls = [other.urls(), one.urls()].concat();
+    let acquire = async |urls: &[String], name: &str| {
+        let node = open(&sentinel_url(Sentinel::NAME, urls));
+        node.acquire(&resource(name), &token("mine"), ttl(HOUR))
+            .await
+    };
+    // Both checks retry, because a sentinel that answers late on a busy machine is not counted.
+    until(PATIENCE, || async {
+        acquire(&urls[..2], "tie")
+            .await
+            .is_err_and(|error| error.to_string().contains("disagree"))
+    })
+    .await;
+    until(PATIENCE, || async {
+        acquire(&urls, "r").await.is_ok() && one.master().is_ok_and(|master| exists(master, "r"))
+    })
+    .await;
+}

@@ -1,0 +1,40 @@
+//! Helpers for the tests on a cluster.
+
+use redlock_core::{LockNode, Vote};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Cluster, Options, Server};
+
+use crate::support::{HOUR, resource, token, ttl};
+
+/// A cluster whose masters keep serving when another master is down.
+pub(crate) fn partial() -> Cluster {
+    let options = Options::new().args(["--cluster-require-full-coverage", "no"]);
+    Cluster::with(3, &options).unwrap()
+}
+
+/// The name of a resource that is stored on the master with this index.
+pub(crate) fn name_on(cluster: &Cluster, place: usize) -> String {
+    let names = (0..).map(|n| format!("name-{n}"));
+    let mut there =
+        names.filter(|name| cluster.owner(cluster.slot(name).unwrap()).unwrap() == place);
+    there.next().unwrap()
+}
+
+pub(crate) async fn votes_on(node: &dyn LockNode, name: &str) -> bool {
+    let name = resource(name);
+    let mine = token("probe");
+    let granted = matches!(
+        node.acquire(&name, &mine, ttl(HOUR)).await,
+        Ok(Vote::Granted { .. })
+    );
+    granted && node.release(&name, &mine).await.is_ok()
+}
+
+/// Closes all command connections, as the servers do when their idle `timeout` elapses.
+pub(crate) fn disconnect_clients(servers: &[Server]) {
+    for server in servers {
+        server
+            .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
+            .unwrap();
+    }
+}
