@@ -8,7 +8,7 @@ use std::{ops::Range, time::Duration};
 
 use redlock_testkit::MemoryNode;
 use redlocks::Redlock;
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::runtime::{Builder, Runtime};
 
 #[test]
@@ -26,7 +26,7 @@ fn a_held_lock_needs_less_than_2_kb_and_its_release_frees_them() {
     let released = allocation_counter::measure(|| {
         tokio.block_on(async {
             drop(guards);
-            assert!(redlock.flush(FLUSH_LIMIT).await);
+            assert!(redlock.flush(FLUSH_TIMEOUT).await);
         });
     });
     // All allocations are freed, except those that happen only once.
@@ -96,7 +96,7 @@ async fn abandon_locks(redlock: &Redlock, numbers: Range<u32>) {
         drop(lock.clone().fenced().await.unwrap().into_lease());
         lock.timeout(10 * MS).await.unwrap_err();
     }
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
 }
 
 /// A runtime with virtual time. It runs on this thread, because allocations are counted per thread.

@@ -25,7 +25,7 @@ use redlocks::{
     redis_rs::RedisNode,
 };
 use redlocks_tests::{
-    FLUSH_LIMIT,
+    FLUSH_TIMEOUT,
     mysql::MySql,
     postgres::Postgres,
     server::{Cluster, Server, Servers},
@@ -195,7 +195,7 @@ fn exhaustive_on_a_mysql_url() {
         let stall = async {
             server.stop();
             sleep(SECOND).await;
-            server.cont();
+            server.resume();
         };
         run(MODERATE, service, urls, stall, async || {}).await;
     });
@@ -249,8 +249,8 @@ async fn run(
         () = short_locks => {}
         () = events => {}
     }
-    assert!(service.flush(FLUSH_LIMIT).await);
-    assert!(other.flush(FLUSH_LIMIT).await);
+    assert!(service.flush(FLUSH_TIMEOUT).await);
+    assert!(other.flush(FLUSH_TIMEOUT).await);
     let left: Vec<_> = other.list("").unwrap().try_collect().await.unwrap();
     let mut locks = left.iter().filter(|lock| lock.token().is_some());
     let lock = locks.find(|lock| !lock.resource().is_mark());
@@ -344,13 +344,13 @@ async fn repeat(step: impl AsyncFn()) {
 async fn stall(servers: &[Server]) {
     servers.iter().for_each(Server::stop);
     sleep(SECOND).await;
-    servers.iter().for_each(Server::cont);
+    servers.iter().for_each(Server::resume);
 }
 
 async fn stall_postgres(server: &mut Postgres) {
     server.stop();
     sleep(SECOND).await;
-    server.cont();
+    server.resume();
 }
 
 async fn ping(mut connection: impl ConnectionLike) {

@@ -13,8 +13,8 @@ use std::{thread, time::Duration};
 use futures::future::join_all;
 use redlocks::{Redlock, Renewal, blocking, postgres::PostgresNode, redis_rs::RedisNode};
 use redlocks_tests::{
-    backend::{Kind, Store},
-    on_each_store,
+    backend::{Backend, BackendKind},
+    on_each_backend,
     server::Server,
 };
 use tokio::runtime::Builder;
@@ -22,15 +22,15 @@ use tokio::runtime::Builder;
 use self::thread_support::{SECOND, count, our_threads, wait_until, warnings_of};
 
 /// A node on records has no backup connection, because all its requests run on the thread.
-const WITH_BACKUP_CONNECTIONS: [Kind; 2] = [Kind::Redis, Kind::Postgres];
+const WITH_BACKUP_CONNECTIONS: [BackendKind; 2] = [BackendKind::Redis, BackendKind::Postgres];
 
 #[test]
 #[ignore = "slow"]
 fn four_hundred_clients_of_a_node_keep_their_locks_with_one_thread_and_one_more_connection() {
     const TTL: Duration = Duration::from_secs(20);
     let warnings = warnings_of(async {
-        let stores = WITH_BACKUP_CONNECTIONS.map(Kind::start_for_faults);
-        let connections = || stores.each_ref().map(Store::connections);
+        let stores = WITH_BACKUP_CONNECTIONS.map(BackendKind::start_for_faults);
+        let connections = || stores.each_ref().map(Backend::connections);
         let builders = [
             Redlock::builder().node(RedisNode::open(stores[0].url()).unwrap()),
             Redlock::builder().node(PostgresNode::open(stores[1].url()).unwrap()),
@@ -46,9 +46,9 @@ fn four_hundred_clients_of_a_node_keep_their_locks_with_one_thread_and_one_more_
 
         // The runtime is blocked for longer than the TTL. Meanwhile, the servers stall.
         thread::sleep(2 * SECOND);
-        stores.iter().for_each(Store::stop);
+        stores.iter().for_each(Backend::stop);
         thread::sleep(4 * SECOND);
-        stores.iter().for_each(Store::cont);
+        stores.iter().for_each(Backend::resume);
         thread::sleep(TTL - 4 * SECOND);
         assert_eq!((our_threads(), connections()), (1, [2, 2]));
         for guard in &guards {
@@ -67,7 +67,7 @@ fn a_thousand_clients_leave_no_connection() {
     warnings_of(async {
         // PostgreSQL starts a process for each connection, so it gets fewer of the clients.
         for (store, clients) in WITH_BACKUP_CONNECTIONS
-            .map(Kind::start)
+            .map(BackendKind::start)
             .iter()
             .zip([1_000, 50])
         {
@@ -106,9 +106,9 @@ fn blocking_and_async_clients_share_a_thread_that_outlives_their_connections() {
     });
 }
 
-on_each_store!(sync a_shared_node_keeps_its_connection_when_the_last_client_is_gone);
+on_each_backend!(sync a_shared_node_keeps_its_connection_when_the_last_client_is_gone);
 /// Each runtime ends before its release. So the thread sends that, and opens the node's connection.
-fn a_shared_node_keeps_its_connection_when_the_last_client_is_gone(kind: Kind) {
+fn a_shared_node_keeps_its_connection_when_the_last_client_is_gone(kind: BackendKind) {
     warnings_of(async {
         let store = kind.start();
         let builder = redlocks::builder(store.url()).unwrap();

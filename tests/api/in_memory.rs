@@ -9,7 +9,7 @@ use redlocks::{
     Lease, Redlock, blocking,
     node::{Resource, Token, Ttl},
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -20,7 +20,7 @@ async fn abandon_locks(redlock: &Redlock, numbers: Range<u32>) {
         drop(lock.clone().fenced().await.unwrap().into_lease());
         lock.timeout(10 * MS).await.unwrap_err();
     }
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
 }
 
 /// The clock stands still, so it cannot make the later token larger.

@@ -12,7 +12,7 @@ use redlocks::{
     node::{Resource, Token, Ttl},
     observe::{MetricsObserver, Observer},
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::sleep;
 
 use crate::documented_metrics::{METRICS, Metric};
@@ -58,7 +58,7 @@ async fn scenario(observer: Arc<dyn Observer>) {
     lock.try_acquire().await.unwrap_err();
     nodes[0].restart();
     nodes[1].restart();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let election = redlock.leader("job:42");
     election
         .run_with_shutdown(sleep(MS), async |term| term.shutdown_requested().await)
@@ -67,7 +67,7 @@ async fn scenario(observer: Arc<dyn Observer>) {
     let job = redlock.once("job:42", 1, 1_000 * MS);
     job.run(async |_| ()).await.unwrap();
     job.run(async |_| ()).await.unwrap();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
 }
 
 /// Everything that was recorded for one metric.

@@ -8,7 +8,7 @@ use redlocks::{
     node::{Resource, Token},
     runtime::{Runtime, TokioRuntime},
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 
 /// The nodes `a`, `b`, `c` …, and the seeded generator that their clients share.
 pub(crate) struct Nodes(pub(crate) Vec<Arc<FaultyNode<MemoryNode>>>, Arc<SimRandom>);
@@ -63,7 +63,7 @@ impl Nodes {
     /// Waits for the clean-up, and checks that it removed all keys before they could expire.
     pub(crate) async fn assert_clean(&self, redlock: &Redlock) {
         let before = TokioRuntime::new().now();
-        assert!(redlock.flush(FLUSH_LIMIT).await);
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
         let took = TokioRuntime::new().now().duration_since(before);
         assert!(
             took < 900 * MS,

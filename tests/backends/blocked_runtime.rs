@@ -15,9 +15,9 @@ use redlocks::{
     runtime::TokioRuntime,
 };
 use redlocks_tests::{
-    Adapter, FLUSH_LIMIT,
-    backend::Kind,
-    on_each_store,
+    Adapter, FLUSH_TIMEOUT,
+    backend::BackendKind,
+    on_each_backend,
     postgres::Postgres,
     server::{Cluster, Direction, Flow, Proxy, Sentinel, Server, Servers},
 };
@@ -34,8 +34,8 @@ enum Place {
     OtherTask,
 }
 
-on_each_store!(#[ignore = "slow"] sync a_job_runs_once);
-fn a_job_runs_once(kind: Kind) {
+on_each_backend!(#[ignore = "slow"] sync a_job_runs_once);
+fn a_job_runs_once(kind: BackendKind) {
     let store = kind.start();
     let url = &store.url();
     thread::scope(|scope| {
@@ -77,11 +77,11 @@ fn host(url: &str, place: Place, workers: Option<usize>) -> Option<()> {
         .unwrap()
 }
 
-on_each_store!(
+on_each_backend!(
     #[ignore = "slow"]
     every_recipe_keeps_its_lock
 );
-async fn every_recipe_keeps_its_lock(kind: Kind) {
+async fn every_recipe_keeps_its_lock(kind: BackendKind) {
     let store = kind.start();
     // On a store of records, each request of a write lock is 33 writes, and its release may have to wait
     // for a renewal. On a busy machine, that can take longer than the default node timeout.
@@ -167,11 +167,11 @@ async fn a_key_that_the_thread_restores_does_not_outlive_the_release() {
     let proxy = Proxy::start(&servers[2]).unwrap();
     let redlock = redlocks::open([servers[0].url(), servers[1].url(), proxy.url()]).unwrap();
     let guard = redlock.lock("restored").await.unwrap();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     servers[2].cmd::<()>(&["DEL", "restored"]).unwrap();
     // The release gets a new connection, which overtakes that of the thread.
     proxy.cut();
-    proxy.when_request_has("SET\r\n$8\r\nrestored", Direction::Requests, Flow::Hold);
+    proxy.on_request_containing("SET\r\n$8\r\nrestored", Direction::Requests, Flow::Hold);
     // The restore times out, and is still on its way during the release.
     thread::sleep(6_600 * MS);
     proxy.freeze();
@@ -184,12 +184,12 @@ async fn a_key_that_the_thread_restores_does_not_outlive_the_release() {
         servers[2].calls("set").unwrap() > sets
     })
     .await;
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(servers[2].keys().unwrap(), [""; 0]);
 }
 
-on_each_store!(#[ignore = "slow"] sync a_lock_survives_steps_that_let_renewals_start_but_not_end);
-fn a_lock_survives_steps_that_let_renewals_start_but_not_end(kind: Kind) {
+on_each_backend!(#[ignore = "slow"] sync a_lock_survives_steps_that_let_renewals_start_but_not_end);
+fn a_lock_survives_steps_that_let_renewals_start_but_not_end(kind: BackendKind) {
     let store = kind.start();
     let work = async |url: &String, step: Duration| {
         let guard = redlocks::open(url)
@@ -222,14 +222,14 @@ async fn a_node_that_had_not_answered_before_the_step_can_replace_another() {
         .lock("r")
         .await
         .unwrap();
-    servers[2].cont();
+    servers[2].resume();
     servers[0].kill();
     thread::sleep(STEP);
     guard.check().unwrap();
 }
 
-on_each_store!(#[ignore = "slow"] sync a_frozen_process_loses_its_lock_and_notices);
-fn a_frozen_process_loses_its_lock_and_notices(kind: Kind) {
+on_each_backend!(#[ignore = "slow"] sync a_frozen_process_loses_its_lock_and_notices);
+fn a_frozen_process_loses_its_lock_and_notices(kind: BackendKind) {
     let store = kind.start();
     let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"))
         .args(["until-lost", &store.url()])

@@ -8,9 +8,9 @@ use std::{
 use redlock_testkit::conformance::{Subject, Unsupported};
 use redlocks::node::{LockNode, Resource, async_trait};
 use redlocks_tests::{
-    backend::{Kind, PASSWORD, Store},
+    backend::{Backend, BackendKind, PASSWORD},
     conformance::assert_all_rules,
-    on_each_store,
+    on_each_backend,
     server::{Proxy, ServerError},
 };
 
@@ -18,9 +18,9 @@ use crate::support::open;
 
 // The databases of one Redis server share its identity and its channels. So `tests/redis/conformance`
 // starts a server for each rule, and does that for each kind of connection.
-on_each_store!(#[ignore = "slow"] sync all_rules_hold, except: redis);
+on_each_backend!(#[ignore = "slow"] sync all_rules_hold, except: redis);
 #[tokio::main(worker_threads = 2)]
-async fn all_rules_hold(kind: Kind) {
+async fn all_rules_hold(kind: BackendKind) {
     let store = Arc::new(kind.start());
     assert_all_rules(
         |name| OnStore::new(kind, &store, name),
@@ -30,7 +30,7 @@ async fn all_rules_hold(kind: Kind) {
 }
 
 /// The rules that do not apply to a store.
-fn skipped_rules(kind: Kind) -> Vec<&'static str> {
+fn skipped_rules(kind: BackendKind) -> Vec<&'static str> {
     // Each lock has an expiry, and survives a restart. The server keeps no scripts.
     let everywhere = [
         "extend_never_adds_expiry",
@@ -38,16 +38,16 @@ fn skipped_rules(kind: Kind) -> Vec<&'static str> {
         "flushed_scripts_are_reloaded",
     ];
     let own: &[_] = match kind {
-        Kind::Redis => unreachable!("Redis has its own suite"),
+        BackendKind::Redis => unreachable!("Redis has its own suite"),
         // The table contains only locks, and does not count subscribers.
-        Kind::Postgres => &[
+        BackendKind::Postgres => &[
             "unrelated_data",
             "dropping_stream_unsubscribes",
             "cancelled_subscribe_leaves_no_subscription",
         ],
-        Kind::MySql => &["notifications"],
+        BackendKind::MySql => &["notifications"],
         // `tests/kubernetes` searches errors for the token of the account.
-        Kind::Kubernetes => &["notifications", "credentials_are_redacted"],
+        BackendKind::Kubernetes => &["notifications", "credentials_are_redacted"],
     };
     [&everywhere, own].concat()
 }
@@ -57,13 +57,13 @@ fn skipped_rules(kind: Kind) -> Vec<&'static str> {
 struct OnStore {
     name: String,
     proxy: Proxy,
-    store: Arc<Store>,
-    kind: Kind,
-    other: OnceLock<Store>,
+    store: Arc<Backend>,
+    kind: BackendKind,
+    other: OnceLock<Backend>,
 }
 
 impl OnStore {
-    fn new(kind: Kind, store: &Arc<Store>, name: String) -> Self {
+    fn new(kind: BackendKind, store: &Arc<Backend>, name: String) -> Self {
         let url = store.server().add_store(&name).unwrap();
         Self {
             name,
@@ -83,7 +83,7 @@ impl Subject for OnStore {
 
     fn clock_tolerance(&self) -> Duration {
         match self.kind {
-            Kind::Kubernetes => Duration::from_secs(2),
+            BackendKind::Kubernetes => Duration::from_secs(2),
             _ => Duration::ZERO,
         }
     }

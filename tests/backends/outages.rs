@@ -8,16 +8,16 @@ use redlocks::{
     runtime::{Runtime, TokioRuntime},
 };
 use redlocks_tests::{
-    backend::Kind,
+    backend::BackendKind,
     history::{Grant, History, Outcome, Update},
-    on_each_store,
+    on_each_backend,
     outages::{Outage, run_on},
 };
 use tokio::{select, time::sleep};
 
 use crate::support::{MS, builder, default_node, wait_until};
 
-async fn survives(kind: Kind, outage: Outage) {
+async fn survives(kind: BackendKind, outage: Outage) {
     match run_on(kind, outage, async |url: String| Ok(default_node(&url))).await {
         Ok(report) => println!("{report}"),
         Err(error) => panic!("{outage:?}: {error}"),
@@ -27,8 +27,8 @@ async fn survives(kind: Kind, outage: Outage) {
 macro_rules! outages {
     ($($name:ident: $outage:ident $(, except: $($except:ident),+)?;)*) => {
         $(
-            on_each_store!(#[ignore = "slow"] $name $(, except: $($except),+)?);
-            async fn $name(kind: Kind) {
+            on_each_backend!(#[ignore = "slow"] $name $(, except: $($except),+)?);
+            async fn $name(kind: BackendKind) {
                 survives(kind, Outage::$outage).await;
             }
         )*
@@ -63,11 +63,11 @@ outages! {
     rejected_queries: RejectedQueries, except: postgres, mysql, kubernetes;
 }
 
-on_each_store!(
+on_each_backend!(
     #[ignore = "slow"]
     locks_exclude_each_other_while_the_server_freezes_and_crashes
 );
-async fn locks_exclude_each_other_while_the_server_freezes_and_crashes(kind: Kind) {
+async fn locks_exclude_each_other_while_the_server_freezes_and_crashes(kind: BackendKind) {
     let server = kind.start_for_faults();
     let proxy = server.proxy_for(&server.url());
     let resource = || Resource::new("r").unwrap();
@@ -114,7 +114,7 @@ async fn locks_exclude_each_other_while_the_server_freezes_and_crashes(kind: Kin
             progress().await;
             server.stop();
             sleep(ttl + ttl / 4).await;
-            server.cont();
+            server.resume();
             progress().await;
             server.restart();
             progress().await;

@@ -2,16 +2,16 @@
 
 use std::process::Command;
 
-use redlocks_tests::{backend::Kind, on_each_store};
+use redlocks_tests::{backend::BackendKind, on_each_backend};
 
 use crate::support::redlock;
 
-on_each_store!(
+on_each_backend!(
     #[ignore = "slow"]
     a_lock_is_released_when_main_returns
 );
 /// An exiting program waits at most a second for the release, which a busy machine can exceed.
-async fn a_lock_is_released_when_main_returns(kind: Kind) {
+async fn a_lock_is_released_when_main_returns(kind: BackendKind) {
     let store = kind.start();
     let observer = redlock(&store.url());
     observer.lock("first").await.unwrap().release().await;

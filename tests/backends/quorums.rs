@@ -2,23 +2,23 @@
 
 use redlocks::{Error, Fence, redis_rs::RedisNode};
 use redlocks_tests::{
-    adapter::patient,
-    backend::Kind,
-    on_each_store,
+    adapter::with_test_timeouts,
+    backend::BackendKind,
+    on_each_backend,
     server::{Options, Servers},
 };
 use tokio::join;
 
 use crate::support::{HOUR, builder, open, wait_until};
 
-on_each_store!(the_store_and_two_redis_servers_survive_the_loss_of_any_one);
-async fn the_store_and_two_redis_servers_survive_the_loss_of_any_one(kind: Kind) {
+on_each_backend!(the_store_and_two_redis_servers_survive_the_loss_of_any_one);
+async fn the_store_and_two_redis_servers_survive_the_loss_of_any_one(kind: BackendKind) {
     let mut redis = Servers::with(2, &Options::new().persistent()).unwrap();
     let store = kind.start_for_faults();
     let redis_urls = redis.urls();
     let store_url = store.url();
     let client = || {
-        let on_redis = |url: &String| patient(RedisNode::open(url).unwrap());
+        let on_redis = |url: &String| with_test_timeouts(RedisNode::open(url).unwrap());
         let builder = builder().nodes(redis_urls.iter().map(on_redis));
         builder.node(open(&store_url)).build().unwrap()
     };
@@ -54,8 +54,8 @@ async fn the_store_and_two_redis_servers_survive_the_loss_of_any_one(kind: Kind)
     }
 }
 
-on_each_store!(a_store_that_is_listed_twice_is_rejected);
-async fn a_store_that_is_listed_twice_is_rejected(kind: Kind) {
+on_each_backend!(a_store_that_is_listed_twice_is_rejected);
+async fn a_store_that_is_listed_twice_is_rejected(kind: BackendKind) {
     let server = kind.start();
     let proxy = server.proxy_for(&server.url());
     // In the first round, a store may have no table and no identity yet.

@@ -6,8 +6,8 @@ use futures::{StreamExt, TryStreamExt, future::join_all};
 use redlock_testkit::MemoryCache;
 use redlocks::{Error, Redlock, Renewal, node::Capability, recipes::Term};
 use redlocks_tests::{
-    backend::{Kind, Store},
-    on_each_store,
+    backend::{Backend, BackendKind},
+    on_each_backend,
     server::{Direction, Flow},
     timeouts::LONG_ROUND_TRIP,
 };
@@ -16,7 +16,7 @@ use tokio::{runtime::Runtime, select, sync::mpsc, time::timeout};
 use crate::support::{HOUR, LONG, MS, builder, open, redlock, wait_until};
 
 /// A server, and clients with their own connections.
-fn start<const CLIENTS: usize>(kind: Kind) -> (Store, [Redlock; CLIENTS]) {
+fn start<const CLIENTS: usize>(kind: BackendKind) -> (Backend, [Redlock; CLIENTS]) {
     let server = kind.start();
     let clients = [(); CLIENTS].map(|()| redlock(&server.url()));
     (server, clients)
@@ -29,13 +29,13 @@ async fn wait_for_waiters(redlock: &Redlock, name: &str, count: usize) {
 
 /// The length of the queue with one waiter behind a single holder. That waiter joins it only if it
 /// can be notified.
-fn queued(store: &Store) -> usize {
+fn queued(store: &Backend) -> usize {
     let info = open(&store.url()).info();
     usize::from(info.supports(Capability::Notifications))
 }
 
-on_each_store!(a_lock_that_is_not_renewed_passes_to_a_waiter);
-async fn a_lock_that_is_not_renewed_passes_to_a_waiter(kind: Kind) {
+on_each_backend!(a_lock_that_is_not_renewed_passes_to_a_waiter);
+async fn a_lock_that_is_not_renewed_passes_to_a_waiter(kind: BackendKind) {
     let (server, [second]) = start(kind);
     let first = redlocks::open(server.url()).unwrap();
     let lock = first.lock("r").ttl(2_000 * MS).renewal(Renewal::off());
@@ -46,8 +46,8 @@ async fn a_lock_that_is_not_renewed_passes_to_a_waiter(kind: Kind) {
 }
 
 // Waiters that poll get their turns, but in no fixed order.
-on_each_store!(waiters_get_the_lock_in_the_order_in_which_they_joined, except: mysql, kubernetes);
-async fn waiters_get_the_lock_in_the_order_in_which_they_joined(kind: Kind) {
+on_each_backend!(waiters_get_the_lock_in_the_order_in_which_they_joined, except: mysql, kubernetes);
+async fn waiters_get_the_lock_in_the_order_in_which_they_joined(kind: BackendKind) {
     let (server, [holder]) = start(kind);
     let proxy = server.proxy_for(&server.url());
     proxy.set(Direction::Replies, Flow::Delay(LONG_ROUND_TRIP));
@@ -76,8 +76,8 @@ async fn waiters_get_the_lock_in_the_order_in_which_they_joined(kind: Kind) {
     assert!(is_in_order, "{fences:?}");
 }
 
-on_each_store!(several_resources_in_any_order_do_not_deadlock);
-async fn several_resources_in_any_order_do_not_deadlock(kind: Kind) {
+on_each_backend!(several_resources_in_any_order_do_not_deadlock);
+async fn several_resources_in_any_order_do_not_deadlock(kind: BackendKind) {
     let (store, clients) = start::<3>(kind);
     let held = Mutex::new(Vec::new());
     let client = async |(redlock, names): (&Redlock, [&'static str; 2])| {
@@ -95,8 +95,8 @@ async fn several_resources_in_any_order_do_not_deadlock(kind: Kind) {
     assert_eq!(store.server().deadlocks(), 0);
 }
 
-on_each_store!(a_semaphore_has_no_surplus_holders);
-async fn a_semaphore_has_no_surplus_holders(kind: Kind) {
+on_each_backend!(a_semaphore_has_no_surplus_holders);
+async fn a_semaphore_has_no_surplus_holders(kind: BackendKind) {
     let (_server, clients) = start::<2>(kind);
     let [here, there] = clients.map(|client| client.semaphore("s", 3));
     let _two = here.acquire_many(2).await.unwrap();
@@ -107,8 +107,8 @@ async fn a_semaphore_has_no_surplus_holders(kind: Kind) {
     assert!(there.try_acquire().await.unwrap().is_none());
 }
 
-on_each_store!(readers_share_a_lock_and_a_writer_does_not);
-async fn readers_share_a_lock_and_a_writer_does_not(kind: Kind) {
+on_each_backend!(readers_share_a_lock_and_a_writer_does_not);
+async fn readers_share_a_lock_and_a_writer_does_not(kind: BackendKind) {
     let (_server, clients) = start::<2>(kind);
     let [here, there] = clients.map(|client| client.rw_lock("r"));
     let readers = (here.read().await.unwrap(), there.read().await.unwrap());
@@ -118,8 +118,8 @@ async fn readers_share_a_lock_and_a_writer_does_not(kind: Kind) {
     assert!(there.try_read().await.unwrap().is_none());
 }
 
-on_each_store!(a_reentrant_lock_is_held_until_its_last_guard_is_released);
-async fn a_reentrant_lock_is_held_until_its_last_guard_is_released(kind: Kind) {
+on_each_backend!(a_reentrant_lock_is_held_until_its_last_guard_is_released);
+async fn a_reentrant_lock_is_held_until_its_last_guard_is_released(kind: BackendKind) {
     let (_server, clients) = start::<2>(kind);
     let [here, there] = clients.map(|client| client.lock("r").reentrant());
     let outer = here.acquire().await.unwrap();
@@ -130,8 +130,8 @@ async fn a_reentrant_lock_is_held_until_its_last_guard_is_released(kind: Kind) {
     assert!(there.try_acquire().await.unwrap().is_some());
 }
 
-on_each_store!(a_cached_value_is_computed_by_one_of_three_hosts);
-async fn a_cached_value_is_computed_by_one_of_three_hosts(kind: Kind) {
+on_each_backend!(a_cached_value_is_computed_by_one_of_three_hosts);
+async fn a_cached_value_is_computed_by_one_of_three_hosts(kind: BackendKind) {
     let (_server, hosts) = start::<3>(kind);
     let cache = MemoryCache::on_tokio();
     let computed = Cell::new(0);
@@ -148,8 +148,8 @@ async fn a_cached_value_is_computed_by_one_of_three_hosts(kind: Kind) {
     assert_eq!(computed.get(), 1);
 }
 
-on_each_store!(a_scheduled_job_runs_once_on_three_hosts);
-async fn a_scheduled_job_runs_once_on_three_hosts(kind: Kind) {
+on_each_backend!(a_scheduled_job_runs_once_on_three_hosts);
+async fn a_scheduled_job_runs_once_on_three_hosts(kind: BackendKind) {
     let (_server, hosts) = start::<3>(kind);
     for tick in 0..3 {
         let run = async |host: &Redlock| {
@@ -162,8 +162,8 @@ async fn a_scheduled_job_runs_once_on_three_hosts(kind: Kind) {
     }
 }
 
-on_each_store!(another_candidate_follows_a_leader_that_stops);
-async fn another_candidate_follows_a_leader_that_stops(kind: Kind) {
+on_each_backend!(another_candidate_follows_a_leader_that_stops);
+async fn another_candidate_follows_a_leader_that_stops(kind: BackendKind) {
     let (server, [observer, a, b]) = start(kind);
     let (terms, mut started) = mpsc::unbounded_channel();
     let candidate = |redlock: Redlock, name: &'static str| {
@@ -207,8 +207,8 @@ async fn another_candidate_follows_a_leader_that_stops(kind: Kind) {
     }
 }
 
-on_each_store!(a_handle_leads_after_another_one_has_resigned);
-async fn a_handle_leads_after_another_one_has_resigned(kind: Kind) {
+on_each_backend!(a_handle_leads_after_another_one_has_resigned);
+async fn a_handle_leads_after_another_one_has_resigned(kind: BackendKind) {
     let (server, [a, b]) = start(kind);
     let first = a.leader("l").spawn();
     let old = timeout(LONG, first.elected()).await.unwrap().unwrap();
@@ -222,8 +222,8 @@ async fn a_handle_leads_after_another_one_has_resigned(kind: Kind) {
     assert!(!a.is_locked("l").await.unwrap());
 }
 
-on_each_store!(an_administrator_lists_and_resets_locks);
-async fn an_administrator_lists_and_resets_locks(kind: Kind) {
+on_each_backend!(an_administrator_lists_and_resets_locks);
+async fn an_administrator_lists_and_resets_locks(kind: BackendKind) {
     let (server, [admin, holder, waiter]) = start(kind);
     let stuck = holder.lock("job:1").owner("host-1").await.unwrap();
     let _other = holder.lock("other").await.unwrap();
@@ -247,8 +247,8 @@ async fn an_administrator_lists_and_resets_locks(kind: Kind) {
     assert!(admin.is_locked("other").await.unwrap());
 }
 
-on_each_store!(sync blocking_code_uses_locks);
-fn blocking_code_uses_locks(kind: Kind) {
+on_each_backend!(sync blocking_code_uses_locks);
+fn blocking_code_uses_locks(kind: BackendKind) {
     let server = kind.start();
     let client = || redlocks::blocking::Redlock::new(builder().node(open(&server.url()))).unwrap();
     let here = client();
@@ -260,8 +260,8 @@ fn blocking_code_uses_locks(kind: Kind) {
     assert!(there.flush(LONG).unwrap());
 }
 
-on_each_store!(sync a_node_reconnects_on_a_new_runtime);
-fn a_node_reconnects_on_a_new_runtime(kind: Kind) {
+on_each_backend!(sync a_node_reconnects_on_a_new_runtime);
+fn a_node_reconnects_on_a_new_runtime(kind: BackendKind) {
     let (_server, [redlock]) = start(kind);
     let acquire = async { redlock.lock("r").await.unwrap().into_lease() };
     let lease = Runtime::new().unwrap().block_on(acquire);

@@ -3,8 +3,8 @@
 use futures::future::join_all;
 use redlocks::{Error, Redlock, Renewal};
 use redlocks_tests::{
-    backend::{Kind, Store},
-    on_each_store,
+    backend::{Backend, BackendKind},
+    on_each_backend,
 };
 use tokio::{
     join, select,
@@ -14,11 +14,11 @@ use tokio::{
 
 use crate::support::{HOUR, LONG, MS};
 
-on_each_store!(
+on_each_backend!(
     #[ignore = "slow"]
     one_of_three_tries_succeeds_after_a_stall
 );
-async fn one_of_three_tries_succeeds_after_a_stall(kind: Kind) {
+async fn one_of_three_tries_succeeds_after_a_stall(kind: BackendKind) {
     let store = kind.start_for_faults();
     let hosts = hosts(&store).await;
     for stall in [300 * MS, 1_200 * MS] {
@@ -27,17 +27,17 @@ async fn one_of_three_tries_succeeds_after_a_stall(kind: Kind) {
         store.stop();
         let (guards, ()) = join!(join_all(hosts.iter().map(try_lock)), async {
             sleep(stall).await;
-            store.cont();
+            store.resume();
         });
         assert_eq!(guards.iter().flatten().count(), 1);
     }
 }
 
-on_each_store!(
+on_each_backend!(
     #[ignore = "slow"]
     a_job_runs_once_if_the_server_stalls_as_it_ends
 );
-async fn a_job_runs_once_if_the_server_stalls_as_it_ends(kind: Kind) {
+async fn a_job_runs_once_if_the_server_stalls_as_it_ends(kind: BackendKind) {
     let store = kind.start_for_faults();
     let hosts = hosts(&store).await;
     for stall in [300 * MS, 2_500 * MS] {
@@ -56,7 +56,7 @@ async fn a_job_runs_once_if_the_server_stalls_as_it_ends(kind: Kind) {
             loop {
                 ended.notified().await;
                 sleep(stall).await;
-                store.cont();
+                store.resume();
             }
         };
         let runs = select! {
@@ -67,11 +67,11 @@ async fn a_job_runs_once_if_the_server_stalls_as_it_ends(kind: Kind) {
     }
 }
 
-on_each_store!(
+on_each_backend!(
     #[ignore = "slow"]
     jobs_and_calls_with_a_timeout_wait_through_a_restart
 );
-async fn jobs_and_calls_with_a_timeout_wait_through_a_restart(kind: Kind) {
+async fn jobs_and_calls_with_a_timeout_wait_through_a_restart(kind: BackendKind) {
     let store = kind.start_for_faults();
     let hosts = hosts(&store).await;
     store.kill();
@@ -90,11 +90,11 @@ async fn jobs_and_calls_with_a_timeout_wait_through_a_restart(kind: Kind) {
     assert!(guard.unwrap().is_valid());
 }
 
-on_each_store!(
+on_each_backend!(
     #[ignore = "slow"]
     a_restart_neither_stops_nor_repeats_a_job
 );
-async fn a_restart_neither_stops_nor_repeats_a_job(kind: Kind) {
+async fn a_restart_neither_stops_nor_repeats_a_job(kind: BackendKind) {
     let store = kind.start_for_faults();
     let hosts = hosts(&store).await;
     let starts = watch::Sender::new(0);
@@ -128,11 +128,11 @@ async fn a_restart_neither_stops_nor_repeats_a_job(kind: Kind) {
     assert_eq!((*starts.borrow(), runs.iter().flatten().count()), (2, 2));
 }
 
-on_each_store!(
+on_each_backend!(
     #[ignore = "slow"]
     a_job_whose_last_step_outlasts_its_lock_is_not_repeated
 );
-async fn a_job_whose_last_step_outlasts_its_lock_is_not_repeated(kind: Kind) {
+async fn a_job_whose_last_step_outlasts_its_lock_is_not_repeated(kind: BackendKind) {
     let ttl = 2_000 * MS;
     let store = kind.start();
     let [first, second, _] = hosts(&store).await;
@@ -144,11 +144,11 @@ async fn a_job_whose_last_step_outlasts_its_lock_is_not_repeated(kind: Kind) {
     assert!(second.once("job", 1, HOUR).is_done().await.unwrap());
 }
 
-on_each_store!(
+on_each_backend!(
     #[ignore = "slow"]
     a_start_behind_a_job_that_overruns_times_out_and_names_the_holder
 );
-async fn a_start_behind_a_job_that_overruns_times_out_and_names_the_holder(kind: Kind) {
+async fn a_start_behind_a_job_that_overruns_times_out_and_names_the_holder(kind: BackendKind) {
     let store = kind.start();
     let [first, second, _] = hosts(&store).await;
     let _overrun = first.lock("job").ttl(LONG).owner("web-3").await.unwrap();
@@ -161,8 +161,8 @@ async fn a_start_behind_a_job_that_overruns_times_out_and_names_the_holder(kind:
     assert!(error.to_string().contains("web-3"), "{error}");
 }
 
-on_each_store!(run_reports_a_reset_during_a_short_body);
-async fn run_reports_a_reset_during_a_short_body(kind: Kind) {
+on_each_backend!(run_reports_a_reset_during_a_short_body);
+async fn run_reports_a_reset_during_a_short_body(kind: BackendKind) {
     let store = kind.start();
     let [holder, other, _] = hosts(&store).await;
     let body = async |_| {
@@ -174,7 +174,7 @@ async fn run_reports_a_reset_during_a_short_body(kind: Kind) {
 }
 
 /// Three clients that have already used the server.
-async fn hosts(store: &Store) -> [Redlock; 3] {
+async fn hosts(store: &Backend) -> [Redlock; 3] {
     let hosts = [(); 3].map(|()| redlocks::open(store.url()).unwrap());
     for host in &hosts {
         host.lock("first").await.unwrap().release().await;

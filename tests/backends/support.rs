@@ -11,7 +11,7 @@ use redlocks::{
     records::RecordNode,
     redis_rs::RedisNode,
 };
-use redlocks_tests::adapter::patient;
+use redlocks_tests::adapter::with_test_timeouts;
 pub(crate) use redlocks_tests::timeouts::{HOUR, LONG, MS, builder, wait_until};
 
 /// The node that `redlocks::open` would create.
@@ -27,7 +27,7 @@ pub(crate) fn default_node(url: &str) -> Arc<dyn LockNode> {
 /// A node with timeouts that are longer than a healthy server takes on a busy machine.
 pub(crate) fn open(url: &str) -> Arc<dyn LockNode> {
     match BackendKind::from_url(url).unwrap() {
-        BackendKind::Redis => Arc::new(patient(RedisNode::open(url).unwrap())),
+        BackendKind::Redis => Arc::new(with_test_timeouts(RedisNode::open(url).unwrap())),
         BackendKind::Postgres => {
             let config = PostgresConfig::new(url).unwrap();
             let config = config.connect_timeout(LONG).response_timeout(LONG);

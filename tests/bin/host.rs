@@ -10,7 +10,7 @@ use std::{
 
 use futures::future::join_all;
 use redlocks::{Redlock, recipes::Term, redis_rs::RedisNode};
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::sleep;
 
 #[tokio::main(flavor = "current_thread")]
@@ -69,7 +69,7 @@ async fn hold_permits(redlock: &Redlock, average: Duration) -> Result<(), Box<dy
         }
     };
     join_all((0..8).map(task)).await;
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     Ok(())
 }
 

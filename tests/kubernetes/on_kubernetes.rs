@@ -287,7 +287,7 @@ async fn an_update_does_not_restore_a_lease_that_was_deleted_after_the_read() {
     let node = RecordNode::new(KubernetesStore::open(proxy.url()).unwrap());
     let redlock = builder().node(node).build().unwrap();
     let guard = redlock.lock("r").await.unwrap();
-    proxy.when_request_has("PUT /", Direction::Requests, Flow::Hold);
+    proxy.on_request_containing("PUT /", Direction::Requests, Flow::Hold);
     let delete = async {
         wait_until("the update is held", async || !proxy.is_armed()).await;
         let path = format!("{}/{}", Admin::leases(server.namespace()), record_key("r"));
@@ -332,7 +332,7 @@ async fn a_lock_survives_a_stall_of_etcd() {
     server.stop_etcd();
     sleep(7_000 * MS).await;
     let after_stall = guard.lease().valid_until();
-    server.cont();
+    server.resume();
     let is_renewed = async || guard.lease().valid_until() > after_stall;
     wait_until("the lock is renewed", is_renewed).await;
     guard.check().unwrap();

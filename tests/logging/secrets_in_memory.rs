@@ -7,7 +7,7 @@ use redlock_testkit::{
     CacheFault, Fault, FaultyNode, MemoryCache, MemoryNode, RequestKind, SimRandom,
 };
 use redlocks::{Error, Redlock, Renewal, Retry, node::Resource};
-use redlocks_tests::{FLUSH_LIMIT, secrets::Transcript};
+use redlocks_tests::{FLUSH_TIMEOUT, secrets::Transcript};
 use tokio::time::{advance, sleep, timeout};
 use tracing::subscriber::DefaultGuard;
 
@@ -218,7 +218,7 @@ async fn errors_of_fencing_and_settings_show_no_token() {
     assert!(matches!(invalid, Err(Error::Config(_))));
     setup.transcript.result(&invalid);
     guard.release().await;
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
 
     for node in &setup.nodes {
         node.inner().clear_counter(&Resource::new("r").unwrap());

@@ -21,11 +21,11 @@ use redlocks::{
     redis_rs::{RedisConfig, RedisConnection, RedisNode, deadpool_redis, redis},
 };
 use redlocks_tests::{
-    backend::{self, Kind},
+    backend::{self, BackendKind},
     mysql::{MySql, MySqlOptions},
-    on_each_store,
+    on_each_backend,
     secrets::Transcript,
-    server::{Answer, Cluster, FakeServer, Options, Sentinel, Server},
+    server::{Cluster, FakeReply, FakeServer, Options, Sentinel, Server},
 };
 use tracing::subscriber::DefaultGuard;
 
@@ -109,7 +109,7 @@ async fn forbidden_commands_show_no_secret<C: FromUrl>() {
     let search = Search::start();
     for (name, _) in users {
         server.cmd::<()>(&["FLUSHALL"]).unwrap();
-        search.use_url::<C>(&server.url_of(name).unwrap()).await;
+        search.use_url::<C>(&server.url_for(name).unwrap()).await;
         search.check(&["NodeError"]);
     }
 }
@@ -173,14 +173,14 @@ async fn a_server_that_repeats_commands_shows_no_secret<C: FromUrl>() {
     let server = with_password().start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
     let search = Search::start();
-    for answer in [Answer::QuotedArguments, Answer::PlainArguments] {
+    for answer in [FakeReply::QuotedArguments, FakeReply::PlainArguments] {
         for protocol in ["resp2", "resp3"] {
             let url = format!("{}?protocol={protocol}", fake.url());
             fake.forward_all();
             let connected = open::<C>(&url);
             connected.check().await.unwrap();
             for command in ["AUTH", "HELLO", "SET", "EVAL", "EVALSHA"] {
-                fake.answer(command, answer);
+                fake.set_reply(command, answer);
             }
             search.use_node(connected).await;
             search.check(&["NodeFailed {"]);
@@ -203,7 +203,7 @@ async fn invalid_answers_show_no_secret<C: FromUrl>() {
         let node = open::<C>(&fake.url());
         node.check().await.unwrap();
         for command in ["SET", "EVAL", "EVALSHA"] {
-            fake.answer(command, Answer::Bytes(bytes));
+            fake.set_reply(command, FakeReply::Bytes(bytes));
         }
         search.use_node(node).await;
         search.check(&["NodeFailed {"]);
@@ -307,7 +307,7 @@ async fn clients_and_pools_of_redis_rs_show_no_secret() {
         .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
         .unwrap();
     for node in nodes {
-        search.use_node(patient(node.unwrap())).await;
+        search.use_node(with_test_timeouts(node.unwrap())).await;
         search.check(&["NodeFailed {"]);
     }
 }
@@ -329,13 +329,13 @@ async fn clients_and_pools_of_fred_show_no_secret() {
         FredNode::new(client),
         FredNode::new(pool),
     ] {
-        search.use_node(patient(node.unwrap())).await;
+        search.use_node(with_test_timeouts(node.unwrap())).await;
         search.check(&["NodeFailed {"]);
     }
 }
 
-on_each_store!(a_store_that_works_or_dies_shows_no_secret);
-async fn a_store_that_works_or_dies_shows_no_secret(kind: Kind) {
+on_each_backend!(a_store_that_works_or_dies_shows_no_secret);
+async fn a_store_that_works_or_dies_shows_no_secret(kind: BackendKind) {
     let store = kind.start_for_faults();
     let search = Search::start();
     search.use_store(&store.url()).await;
@@ -346,8 +346,8 @@ async fn a_store_that_works_or_dies_shows_no_secret(kind: Kind) {
 }
 
 // A URL of Kubernetes has no password.
-on_each_store!(a_wrong_password_or_url_shows_no_secret, except: kubernetes);
-async fn a_wrong_password_or_url_shows_no_secret(kind: Kind) {
+on_each_backend!(a_wrong_password_or_url_shows_no_secret, except: kubernetes);
+async fn a_wrong_password_or_url_shows_no_secret(kind: BackendKind) {
     let store = kind.start();
     let with_password = |password| store.url().replace(backend::PASSWORD, password);
     let search = Search::start();
@@ -364,7 +364,7 @@ async fn mysql_and_its_driver_show_no_secret() {
     let server = options.start().unwrap();
     let user = "CREATE USER app IDENTIFIED BY 'a/secret'; GRANT ALL ON shop.* TO app";
     server.sql(user).unwrap();
-    let url = server.url_of("app", "a%2Fsecret");
+    let url = server.url_for("app", "a%2Fsecret");
     let driver = record_log_of_the_librarys_thread().await;
     let search = Search::start();
 
@@ -390,7 +390,7 @@ async fn mysql_and_its_driver_show_no_secret() {
     // The driver logs no statements. Otherwise, the search would find the name of this table.
     let server = MySql::start().unwrap();
     let redlock = redlocks::builder(server.url() + "?table=secret").unwrap();
-    let redlock = redlock.ttl(TTL).node_timeout(PATIENCE).build().unwrap();
+    let redlock = redlock.ttl(TTL).node_timeout(TEST_TIMEOUT).build().unwrap();
     redlock.lock(RESOURCE).await.unwrap().release().await;
     driver.check(&["sqlx"]);
 }
@@ -459,7 +459,7 @@ impl Search {
     }
 
     async fn use_cache<C: Connection>(&self, cache: &ServerCache<C>) {
-        let ttl = Ttl::new(PATIENCE).unwrap();
+        let ttl = Ttl::new(TEST_TIMEOUT).unwrap();
         let written = cache.write("key", b"value", ttl).await;
         let read = cache.read("key").await;
         for error in [written.err(), read.err()].iter().flatten() {
@@ -498,7 +498,7 @@ impl Search {
     fn with_settings(&self, builder: RedlockBuilder) -> RedlockBuilder {
         builder
             .ttl(TTL)
-            .node_timeout(PATIENCE)
+            .node_timeout(TEST_TIMEOUT)
             .observer(self.transcript.clone())
     }
 }
@@ -508,16 +508,17 @@ fn with_password() -> Options {
 }
 
 fn open<C: FromUrl>(url: &str) -> Node<C> {
-    patient(Node::open(url).unwrap())
+    with_test_timeouts(Node::open(url).unwrap())
 }
 
 /// Sets timeouts that are long enough for a busy machine.
-fn patient<C: Connection>(node: Node<C>) -> Node<C> {
-    node.connect_timeout(PATIENCE).response_timeout(PATIENCE)
+fn with_test_timeouts<C: Connection>(node: Node<C>) -> Node<C> {
+    node.connect_timeout(TEST_TIMEOUT)
+        .response_timeout(TEST_TIMEOUT)
 }
 
 /// A URL has to escape some of these characters. The search finds both forms.
 const PASSWORD: &str = "a/secret@:#";
 const RESOURCE: &str = "r";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const TTL: Duration = Duration::from_secs(3600);

@@ -92,7 +92,7 @@ async fn no_login_to_a_frozen_server_is_broken_off() {
     for result in join_all(connects).await {
         assert_eq!(result.unwrap_err().kind(), FailureKind::TimedOut);
     }
-    server.cont();
+    server.resume();
     let is_back = async || acquire(&node, "r", "mine").await.is_ok();
     wait_until("the node votes again", is_back).await;
     assert_eq!(broken_logins(&server), before);

@@ -24,7 +24,7 @@ async fn a_wrong_password_or_database_is_named() {
     let server = MySql::start().unwrap();
     user_with(&server, "ALL");
     assert_misconfigured(
-        &server.url_of("app", "wrong"),
+        &server.url_for("app", "wrong"),
         "Access denied for user 'app'",
     )
     .await;

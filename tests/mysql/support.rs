@@ -51,7 +51,7 @@ pub(crate) fn user_with(server: &MySql, privileges: &str) -> String {
         GRANT {privileges} ON shop.* TO app"
     );
     server.sql(&sql).unwrap();
-    server.url_of("app", PASSWORD)
+    server.url_for("app", PASSWORD)
 }
 
 /// Runs statements in a transaction, and leaves it open.

@@ -11,8 +11,8 @@ use redlocks::{
 use redlocks_tests::postgres::Postgres;
 
 use crate::support::{
-    HOUR, acquire, builder, config, hour, is_held_by_another, open, patient, resource, token,
-    wait_until,
+    HOUR, acquire, builder, config, hour, is_held_by_another, open, resource, token, wait_until,
+    with_test_timeouts,
 };
 
 #[tokio::test]
@@ -48,7 +48,7 @@ async fn clients_write_nothing_during_a_restore_and_recover_after_it() {
     let run = |program, args: &[&str]| {
         let mut command = server.program(program).unwrap();
         let output = command
-            .current_dir(server.folder())
+            .current_dir(server.dir())
             .args(args)
             .output()
             .unwrap();
@@ -79,7 +79,7 @@ async fn clients_write_nothing_during_a_restore_and_recover_after_it() {
 #[tokio::test]
 async fn privileges_that_disappear_count_as_an_outage() {
     let server = Postgres::start().unwrap();
-    let node = open(&server.url_of("app", "secret"));
+    let node = open(&server.url_for("app", "secret"));
     server.sql(&node.setup_sql()).unwrap();
     server
         .sql("CREATE USER app PASSWORD 'secret' IN ROLE pg_read_all_data")
@@ -97,7 +97,7 @@ async fn a_superuser_can_refuse_code_that_an_ordinary_role_controls() {
         "CREATE USER app PASSWORD 'secret'; CREATE USER admin PASSWORD 'secret' IN ROLE postgres";
     server.sql(roles).unwrap();
     let name = resource("r");
-    let open = |url: &str| patient(config(url).reject_untrusted_roles());
+    let open = |url: &str| with_test_timeouts(config(url).reject_untrusted_roles());
     for (change, right) in [
         ("ALTER SCHEMA redlocks OWNER TO app", "ownership"),
         (
@@ -121,7 +121,7 @@ async fn a_superuser_can_refuse_code_that_an_ordinary_role_controls() {
         server.sql(change).unwrap();
         // A routine can undo `SET ROLE`, and can use it.
         let as_app = format!("{}?options=-crole%3Dapp", server.url());
-        for url in [server.url(), as_app, server.url_of("admin", "secret")] {
+        for url in [server.url(), as_app, server.url_for("admin", "secret")] {
             let error = open(&url).inspect(&name).await.expect_err(change);
             assert_eq!(error.kind(), FailureKind::Misconfigured);
             let error = error.to_string();
@@ -133,7 +133,7 @@ async fn a_superuser_can_refuse_code_that_an_ordinary_role_controls() {
     server
         .sql("GRANT CREATE ON DATABASE postgres TO app")
         .unwrap();
-    open(&server.url_of("app", "secret"))
+    open(&server.url_for("app", "secret"))
         .notify(&name)
         .await
         .unwrap();
@@ -200,12 +200,12 @@ async fn a_role_needs_no_access_to_the_system_identifier() {
     let setup = "REVOKE EXECUTE ON FUNCTION pg_control_system() FROM PUBLIC; \
         CREATE ROLE app LOGIN PASSWORD 'secret'; GRANT CREATE ON DATABASE postgres TO app";
     server.sql(setup).unwrap();
-    let node = open(&server.url_of("app", "secret"));
+    let node = open(&server.url_for("app", "secret"));
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
 }
 
 const URL_AND_POOL: [fn(&str) -> PostgresNode; 2] = [open, |url| {
-    patient(sqlx::PgPool::connect_lazy(url).unwrap())
+    with_test_timeouts(sqlx::PgPool::connect_lazy(url).unwrap())
 }];
 
 /// Collects the warnings about roles.

@@ -15,14 +15,15 @@ use tokio::{
 };
 
 use crate::support::{
-    LONG, acquire, acquire_with_ticket, builder, config, open, patient, resource, token, wait_until,
+    LONG, acquire, acquire_with_ticket, builder, config, open, resource, token, wait_until,
+    with_test_timeouts,
 };
 
 #[tokio::test]
 async fn a_follower_receives_nothing_while_another_lock_is_busy() {
     let server = Postgres::start().unwrap();
     let proxy = server.proxy().unwrap();
-    let follower = patient(config(&server.url()).subscribe_with(config(&proxy.url())));
+    let follower = with_test_timeouts(config(&server.url()).subscribe_with(config(&proxy.url())));
     let mut election = subscribe(&follower, "leader", 1).await;
     let node = open(&server.url());
     let mut busy = subscribe(&node, "busy", 2).await;

@@ -13,7 +13,7 @@ use redlocks_tests::postgres::{Postgres, PostgresOptions};
 use tokio::{join, time::sleep};
 
 use crate::support::{
-    LONG, MS, acquire, config, connect, hour, open, patient, resource, token, wait_until,
+    LONG, MS, acquire, config, connect, hour, open, resource, token, wait_until, with_test_timeouts,
 };
 
 /// A server on which each durable commit takes 5 ms, and which has the table.
@@ -137,7 +137,7 @@ async fn grants_renewals_and_fences_wait_for_the_standby_and_a_cancelled_wait_do
 #[tokio::test]
 async fn a_strict_node_stays_durable_if_the_setting_changes() {
     let server = Postgres::start().unwrap();
-    let node = patient(config(&server.url()).strict());
+    let node = with_test_timeouts(config(&server.url()).strict());
     assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
     lose_the_standby(&server).await;
     server.set("synchronous_commit", "off").unwrap();
@@ -171,7 +171,7 @@ async fn clients_do_not_pile_up_server_processes_while_the_standby_is_down() {
     server.sql(roles).unwrap();
     lose_the_standby(&server).await;
     // Such a role cannot see the activity of its own sessions, unless it resets its role.
-    let url = server.url_of("app", "secret");
+    let url = server.url_for("app", "secret");
     let nodes = [(); 10].map(|()| PostgresNode::open(&url).unwrap());
     let mine = token("mine");
     // Each client gives up its first connection, and then keeps trying.

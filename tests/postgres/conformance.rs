@@ -15,7 +15,7 @@ use redlocks_tests::{
     server::Proxy,
 };
 
-use crate::support::{config, deadpool, patient};
+use crate::support::{config, deadpool, with_test_timeouts};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
@@ -30,7 +30,7 @@ async fn all_rules_hold_through_pgbouncer() {
 async fn exhaustive_all_rules_hold_with_the_example_for_deadpool() {
     let server = Arc::new(Postgres::start().unwrap());
     let open: Open = |url, schema| {
-        patient(PostgresConfig::with_connector(Deadpool(deadpool(url))).schema(schema))
+        with_test_timeouts(PostgresConfig::with_connector(Deadpool(deadpool(url))).schema(schema))
     };
     let subject = |name| OnPostgres::direct(&server, name, open);
     assert_all_rules(subject, &[SKIPPED_RULES, &["notifications"]].concat()).await;
@@ -78,7 +78,7 @@ pub(crate) struct OnPostgres {
 type Open = fn(url: &str, schema: &str) -> PostgresNode;
 
 fn open(url: &str, schema: &str) -> PostgresNode {
-    patient(config(url).schema(schema))
+    with_test_timeouts(config(url).schema(schema))
 }
 
 impl OnPostgres {

@@ -10,7 +10,7 @@ use redlocks::{
 };
 use redlocks_examples::custom_postgres_client::Deadpool;
 use redlocks_tests::{
-    FLUSH_LIMIT,
+    FLUSH_TIMEOUT,
     postgres::{Postgres, PostgresOptions},
     secrets::Transcript,
     server::{Direction, Flow},
@@ -23,8 +23,8 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::Config;
 
 use crate::support::{
-    LONG, MS, acquire, builder, config, deadpool, is_held_by_another, open, patient, resource,
-    rows, wait_until,
+    LONG, MS, acquire, builder, config, deadpool, is_held_by_another, open, resource, rows,
+    wait_until, with_test_timeouts,
 };
 
 async fn assert_notifies(node: &PostgresNode) {
@@ -37,7 +37,7 @@ async fn assert_notifies(node: &PostgresNode) {
 #[tokio::test]
 async fn nodes_from_a_url_and_a_config_share_their_locks() {
     let server = Postgres::start().unwrap();
-    let of_config = patient(server.url().parse::<Config>().unwrap());
+    let of_config = with_test_timeouts(server.url().parse::<Config>().unwrap());
     let of_url = open(&server.url());
     assert_eq!(acquire(&of_url, "r", "mine").await, Vote::granted());
     assert!(is_held_by_another(acquire(&of_config, "r", "theirs").await));
@@ -55,7 +55,7 @@ async fn the_example_commits_although_the_last_user_of_the_pool_left_a_transacti
         .batch_execute("BEGIN")
         .await
         .unwrap();
-    let node = patient(PostgresConfig::with_connector(Deadpool(pool)));
+    let node = with_test_timeouts(PostgresConfig::with_connector(Deadpool(pool)));
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     assert_eq!(rows(&server), ["r"]);
 }
@@ -99,7 +99,7 @@ async fn a_subscription_ends_if_its_connection_dies_silently() {
 #[tokio::test]
 async fn a_connection_for_notifications_to_another_database_is_an_error() {
     let [server, other] = [(); 2].map(|()| Postgres::start().unwrap());
-    let node = patient(config(&server.url()).subscribe_with(config(&other.url())));
+    let node = with_test_timeouts(config(&server.url()).subscribe_with(config(&other.url())));
     let error = node.subscribe_to(&resource("r"), None).await.err().unwrap();
     assert_eq!(error.kind(), FailureKind::Misconfigured);
     assert!(error.to_string().contains("different database"), "{error}");
@@ -150,7 +150,7 @@ async fn tls_needs_a_trusted_certificate() {
     let server = PostgresOptions::new().tls().start().unwrap();
     let root = fs::read(server.certificate().unwrap()).unwrap();
     let with_tls = config(&format!("{}?sslmode=verify-full", server.url()));
-    let node = patient(with_tls.clone().root_certificates(root));
+    let node = with_test_timeouts(with_tls.clone().root_certificates(root));
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     assert_notifies(&node).await;
 
@@ -162,7 +162,10 @@ async fn tls_needs_a_trusted_certificate() {
         (of_client, "certificate"),
         (without_tls, "pg_hba.conf"),
     ] {
-        let error = patient(config).inspect(&resource("r")).await.unwrap_err();
+        let error = with_test_timeouts(config)
+            .inspect(&resource("r"))
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
         assert!(error.to_string().contains(reason), "{error}");
     }
@@ -174,7 +177,7 @@ async fn tls_rejects_a_certificate_for_another_name() {
     let root = fs::read(server.certificate().unwrap()).unwrap();
     let url = server.url().replace("127.0.0.1", "other.invalid");
     let url = format!("{url}?hostaddr=127.0.0.1&sslmode=verify-full");
-    let node = patient(config(&url).root_certificates(root));
+    let node = with_test_timeouts(config(&url).root_certificates(root));
     let error = node.inspect(&resource("r")).await.unwrap_err();
     assert!(error.to_string().contains("not valid for name"), "{error}");
 }
@@ -208,7 +211,7 @@ async fn an_error_that_quotes_a_row_shows_no_password_and_no_token() {
     let server = Postgres::start().unwrap();
     let role = "CREATE ROLE app SUPERUSER LOGIN PASSWORD 'right-secret'";
     server.sql(role).unwrap();
-    let url = server.url_of("app", "right-secret");
+    let url = server.url_for("app", "right-secret");
     let transcript = Transcript::default();
     transcript.debug(&config(&url));
     transcript.debug(&open(&url));
@@ -223,7 +226,7 @@ async fn an_error_that_quotes_a_row_shows_no_password_and_no_token() {
     let builder = builder().node(open(&url)).observer(transcript.clone());
     let redlock = builder.build().unwrap();
     transcript.result(&redlock.lock("r").try_acquire().await);
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     transcript.error(&redlocks::open(format!("{url}?unknown=1")).unwrap_err());
     transcript.check(&["the row is rejected", "URL is invalid"]);
 }

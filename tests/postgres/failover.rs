@@ -11,7 +11,7 @@ use redlocks_tests::postgres::Postgres;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{
-    HOUR, LONG, MS, acquire, config, open, patient, redlock, resource, rows, wait_until,
+    HOUR, LONG, MS, acquire, config, open, redlock, resource, rows, wait_until, with_test_timeouts,
 };
 
 fn both(first: &Postgres, second: &Postgres) -> PostgresConfig {
@@ -33,12 +33,12 @@ fn client(first: &Postgres, second: &Postgres) -> Redlock {
 async fn a_standby_and_a_host_that_is_off_are_skipped() {
     let mut primary = Postgres::start().unwrap();
     let standby = primary.start_standby().unwrap();
-    let node = patient(both(&standby, &primary));
+    let node = with_test_timeouts(both(&standby, &primary));
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     assert_eq!(rows(&primary), ["r"]);
 
     primary.kill();
-    let node = patient(both(&primary, &standby));
+    let node = with_test_timeouts(both(&primary, &standby));
     let error = node.inspect(&resource("r")).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
     for reason in ["refused", "does not allow writes"] {
@@ -79,7 +79,7 @@ async fn each_host_has_its_own_timeout() {
     assert_eq!(rows(&second), ["r"]);
 
     // A listener on the first host would not receive this notification.
-    first.cont();
+    first.resume();
     let mut notifications = node.subscribe_to(&resource("free"), None).await.unwrap();
     node.notify(&resource("free")).await.unwrap();
     timeout(LONG, notifications.next()).await.unwrap().unwrap();

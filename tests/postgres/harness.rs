@@ -10,7 +10,7 @@ use crate::support::{LONG, connect};
 async fn dropping_a_suspended_server_ends_its_processes_and_deletes_its_folder() {
     let mut server = Postgres::start().unwrap();
     let _client = connect(&server).await;
-    let folder = server.folder().to_owned();
+    let folder = server.dir().to_owned();
     let ids = server.sql("SELECT pid FROM pg_stat_activity").unwrap();
     assert!(ids.lines().count() > 2, "{ids}");
     server.stop();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use redlocks::{Redlock, postgres::PostgresNode, redis_rs::RedisNode};
 use redlocks_tests::{
-    adapter::patient,
+    adapter::with_test_timeouts,
     postgres::Postgres,
     server::{Direction, Flow, Proxy, Server},
 };
@@ -19,7 +19,7 @@ use crate::support::{HOUR, LONG, MS};
 async fn calls_stay_concurrent_when_redis_becomes_distant() {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
-    let node = patient(RedisNode::open(proxy.url()).unwrap());
+    let node = with_test_timeouts(RedisNode::open(proxy.url()).unwrap());
     let builder = Redlock::builder().node(node).node_timeout(12_000 * MS);
     let redlock = builder.ttl(HOUR).timeout(LONG).build().unwrap();
     // The proxy can delay a message twice, so a round trip takes up to a quarter of the node

@@ -9,7 +9,7 @@ use redlocks::node::{
 };
 use redlocks::postgres::PostgresNode;
 use redlocks_tests::{
-    contention::is_served_beside,
+    contention::acquires_under_contention,
     postgres::{PgBouncer, Postgres, PostgresOptions},
     secrets::Transcript,
 };
@@ -18,8 +18,8 @@ use tokio_postgres::{AsyncMessage, NoTls};
 
 use crate::support::{
     LONG, MS, acquire, acquire_sql, acquire_with_ticket, begin_with, builder, config, hour,
-    is_held_by_another, open, pass_time, patient, redlock, resource, token, wait_until,
-    wait_until_blocked,
+    is_held_by_another, open, pass_time, redlock, resource, token, wait_until, wait_until_blocked,
+    with_test_timeouts,
 };
 
 #[tokio::test]
@@ -293,7 +293,11 @@ async fn a_waiter_behind_pgbouncer_is_served_while_others_take_turns() {
     let pooler = PgBouncer::start(&server).unwrap();
     let polling = redlock(&format!("{}?pgbouncer=true", pooler.url()));
     let others = [(); 2].map(|()| redlock(&server.url()));
-    assert!(is_served_beside(&polling, &others, LONG).await.unwrap());
+    assert!(
+        acquires_under_contention(&polling, &others, LONG)
+            .await
+            .unwrap()
+    );
 }
 
 #[tokio::test]
@@ -307,7 +311,7 @@ async fn a_node_notices_a_pooler_and_stops_relying_on_notifications() {
     assert!(error.to_string().contains("pooler"), "{error}");
     assert!(!node.info().supports(Capability::Notifications));
 
-    let direct = patient(config(&pooler.url()).subscribe_with(config(&server.url())));
+    let direct = with_test_timeouts(config(&pooler.url()).subscribe_with(config(&server.url())));
     let mut notifications = direct.subscribe_to(&resource("r"), None).await.unwrap();
     node.notify(&resource("r")).await.unwrap();
     timeout(LONG, notifications.next()).await.unwrap().unwrap();
@@ -355,7 +359,7 @@ async fn delayed_writes_cause_a_warning_and_the_strict_setting_rejects_them() {
         let _guard = builder.build().unwrap().lock("r").await.unwrap();
         transcript.check(&["can lose held locks in a crash"]);
 
-        let strict = patient(config(&server.url()).strict());
+        let strict = with_test_timeouts(config(&server.url()).strict());
         let name = resource("free");
         let mine = token("mine");
         let error = strict.acquire(&name, &mine, hour()).await.unwrap_err();

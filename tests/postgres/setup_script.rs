@@ -6,7 +6,7 @@ use redlocks::node::Vote;
 use redlocks_tests::postgres::{PgBouncer, Postgres};
 use sqlx::{PgPool, postgres::PgConnectOptions};
 
-use crate::support::{acquire, open, patient};
+use crate::support::{acquire, open, with_test_timeouts};
 
 /// The owner of a database can do all this. The operator is found even with the default path,
 /// because `pg_catalog` has none for exactly these types.
@@ -56,7 +56,7 @@ async fn a_node_binds_nothing_from_the_search_path() {
         let options: PgConnectOptions = url.parse().unwrap();
         // PgBouncer rejects that start-up parameter.
         let pool = PgPool::connect_lazy_with(options.extra_float_digits(None));
-        for node in [open(&url), patient(pool)] {
+        for node in [open(&url), with_test_timeouts(pool)] {
             assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
             assert_eq!(server.sql(BOUND).unwrap(), "");
             server.sql("DROP SCHEMA redlocks CASCADE").unwrap();

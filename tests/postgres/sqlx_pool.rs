@@ -20,7 +20,7 @@ use super::sqlx::{
 use crate::{
     commits::{WAITING, lose_the_standby, waiting},
     conformance::{OnPostgres, SKIPPED_RULES},
-    support::{LONG, MS, acquire, builder, hour, patient, resource, token, wait_until},
+    support::{LONG, MS, acquire, builder, hour, resource, token, wait_until, with_test_timeouts},
 };
 
 fn pool(url: &str) -> PgPool {
@@ -56,7 +56,12 @@ async fn locks_are_renewed_and_handed_over_while_the_pool_is_exhausted() {
     let server = Postgres::start().unwrap();
     let pool = pool(&server.url());
     let _only = pool.acquire().await.unwrap();
-    let [holder, waiter] = [(); 2].map(|()| builder().node(patient(pool.clone())).build().unwrap());
+    let [holder, waiter] = [(); 2].map(|()| {
+        builder()
+            .node(with_test_timeouts(pool.clone()))
+            .build()
+            .unwrap()
+    });
     let guard = holder.lock("r").await.unwrap();
     let next = tokio::spawn(waiter.lock("r").into_future());
     // Only a waiter that is notified takes a ticket so soon.
@@ -84,13 +89,13 @@ async fn the_node_uses_the_hooks_and_the_current_password_of_the_pool() {
         })
     });
     let pool = options
-        .connect_lazy(&server.url_of("app", "first"))
+        .connect_lazy(&server.url_for("app", "first"))
         .unwrap();
-    let node = patient(pool.clone());
+    let node = with_test_timeouts(pool.clone());
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
 
     server.sql("ALTER ROLE app PASSWORD 'second'").unwrap();
-    pool.set_connect_options(server.url_of("app", "second").parse().unwrap());
+    pool.set_connect_options(server.url_for("app", "second").parse().unwrap());
     let end = "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'hooked'";
     assert_eq!(server.sql(end).unwrap(), "t");
     wait_until("the node votes", async || {
@@ -132,7 +137,7 @@ async fn no_client_runs_the_statement_of_another_behind_a_pooler() {
         let options = pooler.url().parse::<PgConnectOptions>().unwrap();
         // PgBouncer rejects this start-up parameter.
         let pool = PgPoolOptions::new().connect_lazy_with(options.extra_float_digits(None));
-        let node = patient(PostgresConfig::from(pool).schema(table));
+        let node = with_test_timeouts(PostgresConfig::from(pool).schema(table));
         for number in 0..50 {
             assert_eq!(
                 acquire(&node, &number.to_string(), table).await,
@@ -148,7 +153,7 @@ async fn no_client_runs_the_statement_of_another_behind_a_pooler() {
 #[tokio::test]
 async fn a_grant_commits_once_and_counts_unless_its_waiting_process_is_terminated() {
     let server = Postgres::start().unwrap();
-    let node = patient(pool(&server.url()));
+    let node = with_test_timeouts(pool(&server.url()));
     assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
     lose_the_standby(&server).await;
     let mine = token("mine");

@@ -4,7 +4,7 @@ use futures::StreamExt;
 use redlock_testkit::NodeExt;
 use redlocks::{Error, Redlock, node::Vote};
 use redlocks_tests::{
-    FLUSH_LIMIT,
+    FLUSH_TIMEOUT,
     postgres::Postgres,
     server::{Direction, Flow},
 };
@@ -12,7 +12,8 @@ use tokio::time::timeout;
 
 use super::sqlx::{PgPool, postgres::PgPoolOptions};
 use crate::support::{
-    HOUR, LONG, MS, acquire, builder, hour, patient, redlock, resource, token, wait_until,
+    HOUR, LONG, MS, acquire, builder, hour, redlock, resource, token, wait_until,
+    with_test_timeouts,
 };
 
 async fn wait_for_connections(server: &Postgres, count: usize) {
@@ -26,8 +27,8 @@ async fn wait_for_connections(server: &Postgres, count: usize) {
 #[tokio::test]
 async fn a_rotated_role_keeps_the_locks() {
     let server = Postgres::start().unwrap();
-    let pool = PgPool::connect_lazy(&server.url_of("first", "secret")).unwrap();
-    let node = patient(pool.clone());
+    let pool = PgPool::connect_lazy(&server.url_for("first", "secret")).unwrap();
+    let node = with_test_timeouts(pool.clone());
     server.sql(&node.setup_sql()).unwrap();
     let roles = "CREATE ROLE app; GRANT USAGE ON SCHEMA redlocks TO app;
         GRANT ALL ON redlocks.locks TO app;
@@ -36,7 +37,7 @@ async fn a_rotated_role_keeps_the_locks() {
     server.sql(roles).unwrap();
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
 
-    pool.set_connect_options(server.url_of("second", "secret").parse().unwrap());
+    pool.set_connect_options(server.url_for("second", "secret").parse().unwrap());
     server.sql("DROP ROLE first").unwrap();
     let vote = node.extend(resource("r"), &token("mine"), hour()).await;
     assert_eq!(vote.unwrap(), Vote::granted());
@@ -46,7 +47,7 @@ async fn a_rotated_role_keeps_the_locks() {
 async fn the_node_follows_its_pool_to_another_database() {
     let [old, new] = [(); 2].map(|()| Postgres::start().unwrap());
     let pool = PgPool::connect_lazy(&old.url()).unwrap();
-    let node = patient(pool.clone());
+    let node = with_test_timeouts(pool.clone());
     let locks = builder().node(node.clone()).build().unwrap();
     let guard = locks.lock("r").await.unwrap();
     let _subscription = node.subscribe_to(&resource("r"), None).await.unwrap();
@@ -65,9 +66,9 @@ async fn an_old_connection_is_used_until_the_server_accepts_a_new_one() {
         .sql("CREATE USER app SUPERUSER PASSWORD 'secret'")
         .unwrap();
     let options = PgPoolOptions::new().max_lifetime(1_000 * MS);
-    let node = patient(
+    let node = with_test_timeouts(
         options
-            .connect_lazy(&server.url_of("app", "secret"))
+            .connect_lazy(&server.url_for("app", "secret"))
             .unwrap(),
     );
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
@@ -99,7 +100,7 @@ async fn an_old_connection_is_used_until_the_server_accepts_a_new_one() {
 async fn idle_connections_are_closed_but_not_a_listener_with_waiters() {
     let server = Postgres::start().unwrap();
     let options = PgPoolOptions::new().idle_timeout(100 * MS);
-    let node = patient(options.connect_lazy(&server.url()).unwrap());
+    let node = with_test_timeouts(options.connect_lazy(&server.url()).unwrap());
     let mut notifications = node.subscribe_to(&resource("r"), None).await.unwrap();
     wait_for_connections(&server, 1).await;
     node.notify(&resource("r")).await.unwrap();
@@ -113,7 +114,12 @@ async fn a_closed_pool_acquires_nothing_and_lets_its_database_be_dropped() {
     let server = Postgres::start().unwrap();
     server.sql("CREATE DATABASE postgres_test").unwrap();
     let pool = PgPool::connect_lazy(&format!("{}_test", server.url())).unwrap();
-    let [holder, waiter] = [(); 2].map(|()| builder().node(patient(pool.clone())).build().unwrap());
+    let [holder, waiter] = [(); 2].map(|()| {
+        builder()
+            .node(with_test_timeouts(pool.clone()))
+            .build()
+            .unwrap()
+    });
     let guard = holder.lock("r").await.unwrap();
     tokio::spawn(waiter.lock("r").into_future());
     wait_until("it waits", async || {
@@ -139,7 +145,9 @@ async fn a_job_is_marked_after_its_pool_was_closed() {
     let server = Postgres::start().unwrap();
     let proxy = server.proxy().unwrap();
     let pool = PgPool::connect_lazy(&proxy.url()).unwrap();
-    let builder = Redlock::builder().node(patient(pool.clone())).ttl(HOUR);
+    let builder = Redlock::builder()
+        .node(with_test_timeouts(pool.clone()))
+        .ttl(HOUR);
     let locks = builder.node_timeout(1_000 * MS).build().unwrap();
     let job = async |_| {
         pool.close().await;
@@ -148,7 +156,7 @@ async fn a_job_is_marked_after_its_pool_was_closed() {
         proxy.set(Direction::Replies, Flow::Delay(150 * MS));
     };
     assert_eq!(locks.once("job", 1, HOUR).run(job).await.unwrap(), Some(()));
-    assert!(locks.flush(FLUSH_LIMIT).await);
+    assert!(locks.flush(FLUSH_TIMEOUT).await);
     let other = redlock(&server.url());
     assert!(other.once("job", 1, HOUR).is_done().await.unwrap());
     assert!(!other.is_locked("job").await.unwrap());

@@ -7,14 +7,14 @@ use redlocks_tests::postgres::Postgres;
 use tokio::sync::Notify;
 
 use super::sqlx::{self, Executor, PgPool};
-use crate::support::{builder, expire, open, patient, redlock};
+use crate::support::{builder, expire, open, redlock, with_test_timeouts};
 
 #[tokio::test]
 async fn each_resource_is_checked_and_pinned_with_the_key_prefix() {
     let server = Postgres::start().unwrap();
     let pool = PgPool::connect_lazy(&server.url()).unwrap();
     let locks = builder()
-        .node(patient(pool.clone()))
+        .node(with_test_timeouts(pool.clone()))
         .key_prefix("app:")
         .build()
         .unwrap();
@@ -69,7 +69,10 @@ async fn a_failed_statement_and_further_nodes_are_not_reported_as_a_loss() {
 async fn a_spawned_leader_that_fails_the_check_is_elected_again() {
     let server = Postgres::start().unwrap();
     let pool = PgPool::connect_lazy(&server.url()).unwrap();
-    let locks = builder().node(patient(pool.clone())).build().unwrap();
+    let locks = builder()
+        .node(with_test_timeouts(pool.clone()))
+        .build()
+        .unwrap();
     let lead = async move {
         let terms = AtomicU32::new(0);
         let done = Notify::new();

@@ -10,7 +10,7 @@ pub(crate) use redlocks_tests::timeouts::{HOUR, LONG, MS, builder, wait_until};
 use tokio_postgres::{Client, NoTls};
 
 /// Sets timeouts that are longer than a healthy server takes on a busy machine.
-pub(crate) fn patient(config: impl Into<PostgresConfig>) -> PostgresNode {
+pub(crate) fn with_test_timeouts(config: impl Into<PostgresConfig>) -> PostgresNode {
     let config = config.into().connect_timeout(LONG).response_timeout(LONG);
     PostgresNode::new(config).unwrap()
 }
@@ -20,7 +20,7 @@ pub(crate) fn config(url: &str) -> PostgresConfig {
 }
 
 pub(crate) fn open(url: &str) -> PostgresNode {
-    patient(config(url))
+    with_test_timeouts(config(url))
 }
 
 pub(crate) fn deadpool(url: &str) -> deadpool_postgres::Pool {

@@ -10,7 +10,7 @@ use redlocks_tests::postgres::Postgres;
 
 use crate::support::{
     acquire, acquire_and_sweep, acquire_sql, config, expire, hour, is_held_by_another, open,
-    pass_time, patient, redlock, resource, rows, token, wait_until,
+    pass_time, redlock, resource, rows, token, wait_until, with_test_timeouts,
 };
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn a_role_that_cannot_create_the_table_gets_one_sentence_with_the_way_out(
     server
         .sql(r#"CREATE ROLE "My-App" LOGIN PASSWORD 'secret'"#)
         .unwrap();
-    let node = open(&server.url_of("My-App", "secret"));
+    let node = open(&server.url_for("My-App", "secret"));
     let name = resource("r");
     for error in [
         node.inspect(&name).await.unwrap_err(),
@@ -78,7 +78,7 @@ async fn a_role_that_cannot_create_the_table_gets_one_sentence_with_the_way_out(
     let _subscription = node.subscribe_to(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     pass_time(&server, "1 hour");
-    let node = open(&server.url_of("My-App", "secret"));
+    let node = open(&server.url_for("My-App", "secret"));
     assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
     wait_until("the table is swept", async || rows(&server) == ["other"]).await;
 }
@@ -218,7 +218,7 @@ async fn each_schema_and_table_has_its_own_locks() {
         ("My-App", &longest),
     ] {
         let by_url = open(&format!("{}?schema={schema}&table={table}", server.url()));
-        let by_config = patient(config(&server.url()).schema(schema).table(table));
+        let by_config = with_test_timeouts(config(&server.url()).schema(schema).table(table));
         assert_eq!(acquire(&by_url, "r", table).await, Vote::granted());
         assert!(is_held_by_another(acquire(&by_config, "r", "other").await));
         let sql = format!(r#"SELECT convert_from(token, 'UTF8') FROM "{schema}"."{table}""#);

@@ -9,14 +9,16 @@ use redlocks::{
     node::{LockNode, Operation, Request, Ticket, Vote},
     redis_rs::RedisNode,
 };
-use redlocks_tests::{FLUSH_LIMIT, adapter::patient, postgres::Postgres, server::Server};
+use redlocks_tests::{
+    FLUSH_TIMEOUT, adapter::with_test_timeouts, postgres::Postgres, server::Server,
+};
 use tokio::{join, time::sleep};
 
 use crate::support::{MS, builder, hour, open, resource, token, wait_until};
 
 /// A client for these servers.
 fn client(redis: &[String], postgres: Option<&str>) -> Redlock {
-    let on_redis = |url: &String| patient(RedisNode::open(url).unwrap());
+    let on_redis = |url: &String| with_test_timeouts(RedisNode::open(url).unwrap());
     let builder = builder().nodes(redis.iter().map(on_redis));
     builder.nodes(postgres.map(open)).build().unwrap()
 }
@@ -33,7 +35,7 @@ async fn a_reservation_in_an_unknown_format_counts_as_held_on_both_stores() {
         redis
             .cmd::<()>(&["SET", "r", &value, "EX", "3600"])
             .unwrap();
-        assert_reserved(patient(RedisNode::open(redis.url()).unwrap())).await;
+        assert_reserved(with_test_timeouts(RedisNode::open(redis.url()).unwrap())).await;
 
         let reserve = format!(
             "UPDATE redlocks.locks SET reserved_for = '{unknown}', \
@@ -111,7 +113,7 @@ async fn a_running_fleet_moves_from_redis_to_postgres() {
                 instance.running.set(Some(version));
                 instance.holds.set(instance.holds.get() + 1);
             }
-            assert!(redlock.flush(FLUSH_LIMIT).await);
+            assert!(redlock.flush(FLUSH_TIMEOUT).await);
         }
     };
     let everyone_holds_again = async || {

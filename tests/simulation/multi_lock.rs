@@ -8,7 +8,7 @@ use futures::{
 };
 use redlock_core::{Error, Guard, Moment, Redlock, Renewal, Retry};
 use redlock_testkit::{MemoryNode, Network, SimClient, SimCluster, SimRandom, SimRuntime};
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 
 use crate::harness::{Checks, Kind, Recorder, Scenario, index, seed_count};
 
@@ -72,7 +72,7 @@ pub(crate) fn run(recorder: &Recorder, persistence: Persistence) {
         }
     }
     sim.block_on(join_all(tasks));
-    let flushes = redlocks.iter().map(|redlock| redlock.flush(FLUSH_LIMIT));
+    let flushes = redlocks.iter().map(|redlock| redlock.flush(FLUSH_TIMEOUT));
     assert!(!sim.block_on(join_all(flushes)).contains(&false));
     let left: usize = cluster.nodes().iter().map(|node| node.keys().len()).sum();
     // A node without its data can answer a release with "not held" before a delayed acquire sets

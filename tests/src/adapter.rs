@@ -28,7 +28,7 @@ pub use self::any_connection::{AnyConnection, AnyNode, any_node};
 use crate::server::{Sentinel, Server};
 
 /// Long enough for a busy machine. If a test reaches this timeout, something is wrong.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client library, and the protocol that [`Adapter::node`] uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,8 +67,10 @@ impl Adapter {
     pub fn node(self, server: &Server) -> AnyNode {
         let url = server.url();
         match (self, server.certificate()) {
-            (Self::RedisRs(_), Some(_)) => patient(any_node(clients::redis_client(server))),
-            (Self::Fred(_), Some(_)) => patient(any_node(clients::fred_config(server))),
+            (Self::RedisRs(_), Some(_)) => {
+                with_test_timeouts(any_node(clients::redis_client(server)))
+            }
+            (Self::Fred(_), Some(_)) => with_test_timeouts(any_node(clients::fred_config(server))),
             (_, None) => match self.protocol() {
                 Protocol::Resp2 => self.open(&format!("{url}?protocol=resp2")),
                 Protocol::Resp3 => self.open(&format!("{url}?protocol=resp3")),
@@ -79,7 +81,7 @@ impl Adapter {
     /// A [patient] node for the server, cluster or sentinels at this URL.
     #[must_use]
     pub fn open(self, url: &str) -> AnyNode {
-        patient(self.try_open(url).unwrap())
+        with_test_timeouts(self.try_open(url).unwrap())
     }
 
     /// A node with the default timeouts, as from [`Node::open`].
@@ -105,7 +107,7 @@ impl Adapter {
                 .map(|url| ServerUrl::parse(url).unwrap())
                 .collect();
         }
-        patient(self.connect_to(&url).unwrap())
+        with_test_timeouts(self.connect_to(&url).unwrap())
     }
 
     fn connect_to(self, url: &NodeUrl) -> Result<AnyNode, UrlError> {
@@ -151,8 +153,9 @@ fn address(url: &str) -> &str {
 }
 
 /// Gives a node timeouts that are long enough for a busy machine.
-pub fn patient<C: Connection>(node: Node<C>) -> Node<C> {
-    node.connect_timeout(PATIENCE).response_timeout(PATIENCE)
+pub fn with_test_timeouts<C: Connection>(node: Node<C>) -> Node<C> {
+    node.connect_timeout(TEST_TIMEOUT)
+        .response_timeout(TEST_TIMEOUT)
 }
 
 /// Chooses ring. rustls cannot choose a provider by itself in a build with all features.

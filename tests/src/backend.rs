@@ -1,6 +1,6 @@
-//! A server of any store, for the tests that run on each of them: [`on_each_store!`].
+//! A server of any store, for the tests that run on each of them: [`on_each_backend!`].
 //!
-//! [`on_each_store!`]: crate::on_each_store
+//! [`on_each_backend!`]: crate::on_each_backend
 
 mod kubernetes;
 mod mysql;
@@ -23,7 +23,7 @@ use crate::{
 
 /// A kind of store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum BackendKind {
     /// Redis, through the `redis` crate.
     Redis,
     /// PostgreSQL, through `tokio-postgres`.
@@ -34,7 +34,7 @@ pub enum Kind {
     Kubernetes,
 }
 
-impl Kind {
+impl BackendKind {
     /// Starts a server of this kind, for a test that never stops or kills it. Other tests may use other
     /// stores on the same server.
     ///
@@ -42,7 +42,7 @@ impl Kind {
     ///
     /// If it does not start.
     #[must_use]
-    pub fn start(self) -> Store {
+    pub fn start(self) -> Backend {
         self.start_for(Use::Healthy)
     }
 
@@ -52,16 +52,16 @@ impl Kind {
     ///
     /// If it does not start.
     #[must_use]
-    pub fn start_for_faults(self) -> Store {
+    pub fn start_for_faults(self) -> Backend {
         self.start_for(Use::Faults)
     }
 
-    fn start_for(self, usage: Use) -> Store {
+    fn start_for(self, usage: Use) -> Backend {
         match self {
-            Self::Redis => Store::start::<Server>(usage),
-            Self::Postgres => Store::start::<Postgres>(usage),
-            Self::MySql => Store::start::<MySql>(usage),
-            Self::Kubernetes => Store::start::<Kubernetes>(usage),
+            Self::Redis => Backend::start::<Server>(usage),
+            Self::Postgres => Backend::start::<Postgres>(usage),
+            Self::MySql => Backend::start::<MySql>(usage),
+            Self::Kubernetes => Backend::start::<Kubernetes>(usage),
         }
     }
 }
@@ -71,23 +71,23 @@ enum Use {
     Faults,
 }
 
-/// Turns `async fn name(kind: Kind)` into a test for each store: `name::redis`, `name::postgres` and
+/// Turns `async fn name(kind: BackendKind)` into a test for each store: `name::redis`, `name::postgres` and
 /// so on. Those for Kubernetes are always ignored, and run with `scripts/kubernetes`.
 ///
 /// ```ignore
-/// on_each_store!(a_lock_is_granted);
+/// on_each_backend!(a_lock_is_granted);
 /// // For a function that is not async.
-/// on_each_store!(#[ignore = "slow"] sync a_program_exits);
+/// on_each_backend!(#[ignore = "slow"] sync a_program_exits);
 /// // A comment gives the reason for each exception.
-/// on_each_store!(waiters_are_notified, except: mysql);
+/// on_each_backend!(waiters_are_notified, except: mysql);
 /// ```
 #[macro_export]
-macro_rules! on_each_store {
+macro_rules! on_each_backend {
     ($(#[$attribute:meta])* sync $name:ident $(, except: $($except:ident),+)?) => {
-        $crate::on_each_store!(@module sync [$(#[$attribute])*] $name [$($($except)+)?]);
+        $crate::on_each_backend!(@module sync [$(#[$attribute])*] $name [$($($except)+)?]);
     };
     ($(#[$attribute:meta])* $name:ident $(, except: $($except:ident),+)?) => {
-        $crate::on_each_store!(@module async [$(#[$attribute])*] $name [$($($except)+)?]);
+        $crate::on_each_backend!(@module async [$(#[$attribute])*] $name [$($($except)+)?]);
     };
     (@module $form:tt $attributes:tt $name:ident [$($except:ident)*]) => {
         mod $name {
@@ -95,7 +95,7 @@ macro_rules! on_each_store {
             macro_rules! test_on {
                 $(($except $kind:ident $own_attributes:tt) => {};)*
                 ($test:ident $kind:ident $own_attributes:tt) => {
-                    $crate::on_each_store!(@test $form $own_attributes $name $test $kind);
+                    $crate::on_each_backend!(@test $form $own_attributes $name $test $kind);
                 };
             }
             test_on!(redis Redis $attributes);
@@ -108,20 +108,20 @@ macro_rules! on_each_store {
         #[test]
         $($attributes)*
         fn $test() {
-            super::$name($crate::backend::Kind::$kind);
+            super::$name($crate::backend::BackendKind::$kind);
         }
     };
     (@test async [$($attributes:tt)*] $name:ident $test:ident $kind:ident) => {
         #[tokio::test]
         $($attributes)*
         async fn $test() {
-            super::$name($crate::backend::Kind::$kind).await;
+            super::$name($crate::backend::BackendKind::$kind).await;
         }
     };
 }
 
 /// What the shared tests need from the server of a store.
-pub trait StoreServer: Debug + Send {
+pub trait BackendServer: Debug + Send {
     /// Starts a server that keeps its data in a crash. If it has logins, that of the application
     /// has the [`PASSWORD`].
     fn start_for_application() -> Result<Self, ServerError>
@@ -149,7 +149,7 @@ pub trait StoreServer: Debug + Send {
     fn stop(&mut self);
 
     /// Continues a suspended server.
-    fn cont(&mut self);
+    fn resume(&mut self);
 
     /// Kills the server as in a crash.
     fn kill(&mut self);
@@ -194,10 +194,10 @@ pub fn record_key(name: &str) -> String {
 
 /// A running server of any kind, which several futures can control. Its methods panic if they fail.
 #[derive(Debug)]
-pub struct Store(Mutex<Box<dyn StoreServer>>);
+pub struct Backend(Mutex<Box<dyn BackendServer>>);
 
-impl Store {
-    fn start<S: StoreServer + 'static>(usage: Use) -> Self {
+impl Backend {
+    fn start<S: BackendServer + 'static>(usage: Use) -> Self {
         let server = match usage {
             Use::Healthy => S::start_healthy(),
             Use::Faults => S::start_for_application(),
@@ -206,7 +206,7 @@ impl Store {
     }
 
     /// The server, for what the methods below do not offer.
-    pub fn server(&self) -> MutexGuard<'_, Box<dyn StoreServer>> {
+    pub fn server(&self) -> MutexGuard<'_, Box<dyn BackendServer>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -223,27 +223,27 @@ impl Store {
         Proxy::in_front_of(port, url_at).expect("the proxy starts")
     }
 
-    /// See [`StoreServer::connections`].
+    /// See [`BackendServer::connections`].
     pub fn connections(&self) -> usize {
         self.server().connections().expect("the server answers")
     }
 
-    /// See [`StoreServer::stop`].
+    /// See [`BackendServer::stop`].
     pub fn stop(&self) {
         self.server().stop();
     }
 
-    /// See [`StoreServer::cont`].
-    pub fn cont(&self) {
-        self.server().cont();
+    /// See [`BackendServer::resume`].
+    pub fn resume(&self) {
+        self.server().resume();
     }
 
-    /// See [`StoreServer::kill`].
+    /// See [`BackendServer::kill`].
     pub fn kill(&self) {
         self.server().kill();
     }
 
-    /// See [`StoreServer::restart`].
+    /// See [`BackendServer::restart`].
     pub fn restart(&self) {
         self.server().restart().expect("the server restarts");
     }

@@ -7,7 +7,7 @@ use redlocks::{Error, Redlock};
 use tokio::time::{sleep, timeout};
 
 /// Whether `waiter` gets a lock within `limit`, while the `others` take turns with it.
-pub async fn is_served_beside(
+pub async fn acquires_under_contention(
     waiter: &Redlock,
     others: &[Redlock],
     limit: Duration,

@@ -91,7 +91,7 @@ impl Kubernetes {
 
     /// The URL of a namespace, through `kubectl proxy`.
     #[must_use]
-    pub fn url_of(&self, namespace: &str) -> String {
+    pub fn url_for(&self, namespace: &str) -> String {
         url(namespace, self.port())
     }
 
@@ -154,9 +154,9 @@ impl Kubernetes {
     }
 
     /// Continues what was suspended (SIGCONT).
-    pub fn cont(&mut self) {
-        self.own_cluster().etcd.cont();
-        self.own_cluster().api_server.cont();
+    pub fn resume(&mut self) {
+        self.own_cluster().etcd.resume();
+        self.own_cluster().api_server.resume();
     }
 
     /// Kills the API server and `kubectl proxy` (SIGKILL). etcd keeps the data.

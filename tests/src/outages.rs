@@ -31,7 +31,7 @@ use redlock_core::LockNode;
 
 use self::harness::{Harness, Watched};
 #[cfg(feature = "full")]
-use crate::backend::Kind;
+use crate::backend::BackendKind;
 
 /// A failure of a server, or of the connection to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,16 +166,22 @@ where
 
 /// As [`run`], for the default node of any store.
 #[cfg(feature = "full")]
-pub async fn run_on<C, F>(kind: Kind, outage: Outage, connect: C) -> Result<OutageReport, Failed>
+pub async fn run_on<C, F>(
+    kind: BackendKind,
+    outage: Outage,
+    connect: C,
+) -> Result<OutageReport, Failed>
 where
     C: Fn(String) -> F,
     F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
 {
     match kind {
-        Kind::Redis => run(outage, connect).await,
-        Kind::Postgres => run_with(on_postgres::prepare(outage, Route::Direct)?, 1, connect).await,
-        Kind::MySql => run_with(on_mysql::prepare(outage)?, 4, connect).await,
-        Kind::Kubernetes => run_with(on_kubernetes::prepare(outage)?, 8, connect).await,
+        BackendKind::Redis => run(outage, connect).await,
+        BackendKind::Postgres => {
+            run_with(on_postgres::prepare(outage, Route::Direct)?, 1, connect).await
+        }
+        BackendKind::MySql => run_with(on_mysql::prepare(outage)?, 4, connect).await,
+        BackendKind::Kubernetes => run_with(on_kubernetes::prepare(outage)?, 8, connect).await,
     }
 }
 

@@ -35,7 +35,7 @@ mod wait;
 pub use self::{
     cluster::Cluster,
     error::ServerError,
-    fake::{Answer, FakeServer},
+    fake::{FakeReply, FakeServer},
     options::Options,
     process::Server,
     proxy::{Count, Direction, Flow, Proxy, Traffic},

@@ -1,11 +1,13 @@
 //! The commands on each kind of store, alone and together with Redis.
 
-use redlocks_tests::{backend::Kind, kubernetes::Kubernetes, on_each_store, server::Servers};
+use redlocks_tests::{
+    backend::BackendKind, kubernetes::Kubernetes, on_each_backend, server::Servers,
+};
 
 use crate::postgres::{assert_contains, run};
 
-on_each_store!(sync locks_are_acquired_shown_released_and_reset);
-fn locks_are_acquired_shown_released_and_reset(kind: Kind) {
+on_each_backend!(sync locks_are_acquired_shown_released_and_reset);
+fn locks_are_acquired_shown_released_and_reset(kind: BackendKind) {
     let store = kind.start();
     let url = &store.url();
     let token = run(url, &["lock", "a", "10m", "--owner", "ci"], 0).stdout;
@@ -22,8 +24,8 @@ fn locks_are_acquired_shown_released_and_reset(kind: Kind) {
     run(url, &["status", "a"], 1);
 }
 
-on_each_store!(sync commands_run_once_per_interval_and_with_growing_fencing_tokens);
-fn commands_run_once_per_interval_and_with_growing_fencing_tokens(kind: Kind) {
+on_each_backend!(sync commands_run_once_per_interval_and_with_growing_fencing_tokens);
+fn commands_run_once_per_interval_and_with_growing_fencing_tokens(kind: BackendKind) {
     let store = kind.start();
     let url = &store.url();
     let scheduled = ["run", "report", "--once-per", "1d", "--", "echo", "done"];
@@ -42,8 +44,8 @@ fn commands_run_once_per_interval_and_with_growing_fencing_tokens(kind: Kind) {
     assert!(fence() < fence());
 }
 
-on_each_store!(sync the_store_and_redis_form_a_majority);
-fn the_store_and_redis_form_a_majority(kind: Kind) {
+on_each_backend!(sync the_store_and_redis_form_a_majority);
+fn the_store_and_redis_form_a_majority(kind: BackendKind) {
     let store = kind.start();
     let redis = Servers::start(2).unwrap();
     let urls = &format!("{} {}", store.url(), redis.urls().join(" "));
@@ -58,7 +60,7 @@ fn the_store_and_redis_form_a_majority(kind: Kind) {
 #[ignore = "needs an API server"]
 fn doctor_reports_a_role_on_kubernetes_that_cannot_sweep() {
     let server = Kubernetes::shared().unwrap();
-    let url = &server.url_of(server.namespace());
+    let url = &server.url_for(server.namespace());
     let strict = ["doctor", "--strict", "--accept=single-node"];
     run(url, &strict, 0);
     assert!(server.admin().list(server.namespace()).unwrap().is_empty());

@@ -193,7 +193,7 @@ fn a_server_that_does_not_support_the_safety_settings_is_a_problem() {
         let mut doctor = redlock(&[&["doctor", "--accept", "single-node"], setting].concat());
         let output = CommandOutput::new(
             doctor
-                .env("REDLOCK_NODES", server.url_of("u").unwrap())
+                .env("REDLOCK_NODES", server.url_for("u").unwrap())
                 .output()
                 .unwrap(),
         );
@@ -264,7 +264,7 @@ fn a_hanging_server_is_unreachable() {
     cli.servers[1].stop();
     let args = ["--node-timeout", "1500ms", "--accept", "no-persistence"];
     let (code, found) = names(&cli, &args);
-    cli.servers[1].cont();
+    cli.servers[1].resume();
     let expected = [
         ("no-persistence", 0),
         ("unreachable", 1),
@@ -311,7 +311,7 @@ fn missing_permissions_are_found() {
     let urls: Vec<_> = cli
         .servers
         .iter()
-        .map(|server| server.url_of("job").unwrap())
+        .map(|server| server.url_for("job").unwrap())
         .collect();
     let output = |args: &[&str]| {
         CommandOutput::new(

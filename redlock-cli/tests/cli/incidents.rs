@@ -3,7 +3,7 @@
 use std::{future::pending, process, time::Duration};
 
 use redlocks::{Error, Redlock};
-use redlocks_tests::{backend::Kind, on_each_store, postgres::Postgres, server::Servers};
+use redlocks_tests::{backend::BackendKind, on_each_backend, postgres::Postgres, server::Servers};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::support::{CommandOutput, LONG, redlock};
@@ -92,8 +92,8 @@ async fn the_last_run_of_a_scheduled_command_is_shown_with_its_host() {
     );
 }
 
-on_each_store!(one_command_frees_a_stuck_semaphore_or_writer);
-async fn one_command_frees_a_stuck_semaphore_or_writer(kind: Kind) {
+on_each_backend!(one_command_frees_a_stuck_semaphore_or_writer);
+async fn one_command_frees_a_stuck_semaphore_or_writer(kind: BackendKind) {
     let store = kind.start();
     let urls = [store.url()];
     // On Kubernetes, a write lock takes 33 writes, which can outlast the default node timeout.
@@ -116,8 +116,8 @@ async fn one_command_frees_a_stuck_semaphore_or_writer(kind: Kind) {
     assert!(other.rw_lock("stock").try_write().await.unwrap().is_some());
 }
 
-on_each_store!(only_an_explicit_option_repeats_the_last_run);
-async fn only_an_explicit_option_repeats_the_last_run(kind: Kind) {
+on_each_backend!(only_an_explicit_option_repeats_the_last_run);
+async fn only_an_explicit_option_repeats_the_last_run(kind: BackendKind) {
     let store = kind.start();
     let urls = [store.url()];
     let host = redlocks::open(&urls).unwrap();

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use redlocks_tests::{backend::Kind, on_each_store, postgres::PostgresOptions};
+use redlocks_tests::{backend::BackendKind, on_each_backend, postgres::PostgresOptions};
 use rustix::process::Signal;
 
 use crate::{
@@ -17,8 +17,8 @@ use crate::{
 
 const NEXT_HOST: [&str; 6] = ["run", "job", "--once-per=2h", "--", "echo", "ran"];
 
-on_each_store!(#[ignore = "slow"] sync a_restart_neither_stops_nor_repeats_a_command_and_the_other_host_is_silent);
-fn a_restart_neither_stops_nor_repeats_a_command_and_the_other_host_is_silent(kind: Kind) {
+on_each_backend!(#[ignore = "slow"] sync a_restart_neither_stops_nor_repeats_a_command_and_the_other_host_is_silent);
+fn a_restart_neither_stops_nor_repeats_a_command_and_the_other_host_is_silent(kind: BackendKind) {
     let store = kind.start_for_faults();
     let (mut first, input) = start(&store.url(), &[], "echo; cat");
     first.next_line();
@@ -37,8 +37,8 @@ fn a_restart_neither_stops_nor_repeats_a_command_and_the_other_host_is_silent(ki
     }
 }
 
-on_each_store!(#[ignore = "slow"] sync a_command_that_has_succeeded_before_the_loss_is_noticed_is_not_repeated);
-fn a_command_that_has_succeeded_before_the_loss_is_noticed_is_not_repeated(kind: Kind) {
+on_each_backend!(#[ignore = "slow"] sync a_command_that_has_succeeded_before_the_loss_is_noticed_is_not_repeated);
+fn a_command_that_has_succeeded_before_the_loss_is_noticed_is_not_repeated(kind: BackendKind) {
     let store = kind.start();
     let url = store.url();
     let (mut frozen, input) = start(&url, &["--ttl=5s"], "echo $$; cat");
@@ -55,8 +55,8 @@ fn a_command_that_has_succeeded_before_the_loss_is_noticed_is_not_repeated(kind:
     assert_eq!(run(&url, &NEXT_HOST, 0).stdout, "");
 }
 
-on_each_store!(#[ignore = "slow"] sync a_command_that_exits_with_0_when_it_is_stopped_is_repeated);
-fn a_command_that_exits_with_0_when_it_is_stopped_is_repeated(kind: Kind) {
+on_each_backend!(#[ignore = "slow"] sync a_command_that_exits_with_0_when_it_is_stopped_is_repeated);
+fn a_command_that_exits_with_0_when_it_is_stopped_is_repeated(kind: BackendKind) {
     let store = kind.start();
     let url = store.url();
     // The default TTL must fit this limit.
@@ -66,8 +66,8 @@ fn a_command_that_exits_with_0_when_it_is_stopped_is_repeated(kind: Kind) {
     assert_eq!(run(&url, &NEXT_HOST, 0).stdout, "ran\n");
 }
 
-on_each_store!(#[ignore = "slow"] sync a_start_waits_for_its_period_plus_its_ttl_and_names_the_holder);
-fn a_start_waits_for_its_period_plus_its_ttl_and_names_the_holder(kind: Kind) {
+on_each_backend!(#[ignore = "slow"] sync a_start_waits_for_its_period_plus_its_ttl_and_names_the_holder);
+fn a_start_waits_for_its_period_plus_its_ttl_and_names_the_holder(kind: BackendKind) {
     let store = kind.start();
     let url = store.url();
     run(&url, &["lock", "job", "10m", "--owner=web-3"], 0);

@@ -9,8 +9,8 @@ use redlocks::{
     redis_rs::RedisCache,
 };
 use redlocks_tests::{
-    backend::Kind,
-    on_each_store,
+    backend::BackendKind,
+    on_each_backend,
     server::{Cluster, Server},
 };
 
@@ -26,14 +26,14 @@ const CASES: [(&str, &str); 6] = [
     ("{a}{b", "}s"),
 ];
 
-on_each_store!(each_recipe_is_shared_with_the_full_name);
-async fn each_recipe_is_shared_with_the_full_name(kind: Kind) {
+on_each_backend!(each_recipe_is_shared_with_the_full_name);
+async fn each_recipe_is_shared_with_the_full_name(kind: BackendKind) {
     let store = kind.start();
     share_recipes(&store.url()).await;
 }
 
-on_each_store!(commands_find_each_recipe_with_and_without_the_prefix);
-async fn commands_find_each_recipe_with_and_without_the_prefix(kind: Kind) {
+on_each_backend!(commands_find_each_recipe_with_and_without_the_prefix);
+async fn commands_find_each_recipe_with_and_without_the_prefix(kind: BackendKind) {
     let store = kind.start();
     show_and_reset_permits(&store.url(), CASES[0]).await;
     show_and_reset_recipes(&store.url()).await;

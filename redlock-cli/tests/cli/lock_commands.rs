@@ -2,7 +2,7 @@
 
 use std::{fs, io::Write, process::Stdio, time::Duration};
 
-use redlocks_tests::server::{Answer, FakeServer, Options, Server, Servers};
+use redlocks_tests::server::{FakeReply, FakeServer, Options, Server, Servers};
 
 use crate::support::{CommandOutput, RunningCommand, TestCli, redlock, wait_until};
 
@@ -228,7 +228,7 @@ fn without_a_majority_of_nodes_the_exit_code_is_3() {
 fn a_hanging_node_is_awaited_only_until_the_timeout() {
     let cli = TestCli::start();
     let silent = FakeServer::start(&cli.servers[0]).unwrap();
-    silent.answer("SET", Answer::Silence);
+    silent.set_reply("SET", FakeReply::NoReply);
     let mut command = redlock(&["lock", "a", "10s", "--node-timeout", "123ms"]);
     let output = CommandOutput::new(command.env("REDLOCK_NODES", silent.url()).output().unwrap());
     assert_eq!(output.code, Some(3), "{output:?}");
@@ -347,7 +347,7 @@ fn servers_can_use_tls() {
     let distrusted = cli.run(&["lock", "a", "60s"]);
     assert_eq!(distrusted.code, Some(3), "{distrusted:?}");
     let certificate = |server: &Server| fs::read_to_string(server.certificate().unwrap()).unwrap();
-    let trusted = cli.servers[0].folder().join("trusted.pem");
+    let trusted = cli.servers[0].dir().join("trusted.pem");
     fs::write(
         &trusted,
         cli.servers.iter().map(certificate).collect::<String>(),
@@ -415,7 +415,7 @@ fn an_interrupted_acquire_is_released() {
     let silent = [1, 2].map(|index| FakeServer::start(&cli.servers[index]).unwrap());
     silent
         .iter()
-        .for_each(|fake| fake.answer("SET", Answer::Silence));
+        .for_each(|fake| fake.set_reply("SET", FakeReply::NoReply));
     let urls = [cli.servers[0].url(), silent[0].url(), silent[1].url()];
     let mut command = redlock(&["lock", "a", "10m", "--wait", "2m", "--node-timeout", "2m"]);
     let mut waiter = RunningCommand::start(command.env("REDLOCK_NODES", urls.join(" ")));

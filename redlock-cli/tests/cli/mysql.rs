@@ -87,7 +87,7 @@ fn tls_works_with_a_private_authority_and_a_client_certificate() {
 
     let user = "CREATE USER app IDENTIFIED BY 'secret' REQUIRE X509; GRANT ALL ON shop.* TO app";
     server.sql(user).unwrap();
-    let url = &(server.url_of("app", "secret") + "?ssl-mode=verify_identity");
+    let url = &(server.url_for("app", "secret") + "?ssl-mode=verify_identity");
     run(url, &authority, 3);
     run(url, &[&authority[..], &client].concat(), 0);
 }
@@ -97,8 +97,8 @@ fn no_output_contains_the_password() {
     let server = MySql::start().unwrap();
     let user = "CREATE USER app IDENTIFIED BY 'hunter2'; GRANT ALL ON shop.* TO app";
     server.sql(user).unwrap();
-    let valid = &server.url_of("app", "hunter2");
-    let wrong = &server.url_of("app", "hunter22");
+    let valid = &server.url_for("app", "hunter2");
+    let wrong = &server.url_for("app", "hunter22");
     // The exit codes are those of `lock`, `status`, `doctor` and `sql`.
     for (url, codes, reason) in [
         (valid.as_str(), [0, 0, 0, 0], ""),

@@ -8,19 +8,19 @@ use std::{
 };
 
 use redlocks_tests::{
-    backend::{Kind, Store},
-    on_each_store,
+    backend::{Backend, BackendKind},
+    on_each_backend,
 };
 
 use crate::support::isolated;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
-on_each_store!(
+on_each_backend!(
     #[ignore = "slow"]
     a_command_runs_once_if_the_server_stalls_as_it_ends
 );
-async fn a_command_runs_once_if_the_server_stalls_as_it_ends(kind: Kind) {
+async fn a_command_runs_once_if_the_server_stalls_as_it_ends(kind: BackendKind) {
     let store = kind.start_for_faults();
     for millis in [300, 2_500] {
         let name = format!("job{millis}");
@@ -41,7 +41,7 @@ async fn a_command_runs_once_if_the_server_stalls_as_it_ends(kind: Kind) {
         // This ends the command.
         drop(first.stdin.take());
         sleep(Duration::from_millis(millis));
-        store.cont();
+        store.resume();
         assert_eq!([first, second].map(finish).concat(), "");
 
         let library = redlocks::open(store.url())
@@ -51,8 +51,8 @@ async fn a_command_runs_once_if_the_server_stalls_as_it_ends(kind: Kind) {
     }
 }
 
-on_each_store!(#[ignore = "slow"] sync commands_wait_through_a_restart);
-fn commands_wait_through_a_restart(kind: Kind) {
+on_each_backend!(#[ignore = "slow"] sync commands_wait_through_a_restart);
+fn commands_wait_through_a_restart(kind: BackendKind) {
     let store = kind.start_for_faults();
     store.kill();
     let hosts = [(); 3].map(|()| {
@@ -69,7 +69,7 @@ fn commands_wait_through_a_restart(kind: Kind) {
 }
 
 /// Starts the command with its default timeout.
-fn start(store: &Store, args: &[&str]) -> Child {
+fn start(store: &Backend, args: &[&str]) -> Child {
     let mut command = isolated(args);
     command.env("REDLOCK_NODES", store.url());
     command

@@ -71,7 +71,7 @@ fn sql_prints_the_objects_for_a_role_that_may_not_create_them() {
     server
         .sql("CREATE ROLE app LOGIN PASSWORD 'secret'")
         .unwrap();
-    let url = &server.url_of("app", "secret");
+    let url = &server.url_for("app", "secret");
     assert_contains(&run(url, &["doctor"], 1).stdout, "`redlock sql`");
     server.sql(&run(url, &["sql"], 0).stdout).unwrap();
     let grant = "GRANT USAGE ON SCHEMA redlocks TO app; GRANT ALL ON redlocks.locks TO app";
@@ -147,7 +147,7 @@ fn tls_works_with_a_private_authority_and_a_client_certificate() {
     std::fs::write(access, "local all all trust\nhostssl all all all cert\n").unwrap();
     // This reloads all files, and waits until that is done.
     server.set("work_mem", "5MB").unwrap();
-    let url = &format!("{}?sslmode=require", server.url_of("localhost", "unused"));
+    let url = &format!("{}?sslmode=require", server.url_for("localhost", "unused"));
     run(url, &["list", "--cacert", certificate], 3);
     let args = [
         "list",

@@ -140,7 +140,7 @@ fn expand(server: &Postgres, input: &str, command: &mut Command) -> String {
         .replace("SERVER", "127.0.0.1:PORT/postgres")
         .replace(":PORT", &format!(":{}", server.port()))
         .replace("=PORT", &format!("={}", server.port()))
-        .replace("DIR", server.folder().to_str().unwrap());
+        .replace("DIR", server.dir().to_str().unwrap());
     let (variables, url) = input.rsplit_once(' ').unwrap();
     command.envs(variables.split(' ').filter_map(|pair| pair.split_once('=')));
     url.to_owned()
@@ -149,7 +149,7 @@ fn expand(server: &Postgres, input: &str, command: &mut Command) -> String {
 /// Starts a server, and creates the roles and files that the inputs use.
 fn start_server() -> Postgres {
     let server = PostgresOptions::new().tls().start().unwrap();
-    let folder = server.folder();
+    let folder = server.dir();
     let script = r"
         for pair in server:db.invalid client:client; do
             openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 \

@@ -48,7 +48,7 @@ pub(crate) fn run_steps(steps: &[Step], expect: Expect) {
         script += &format!("(exit $code)\n{command}\ncode=$?\necho '{MARK}'$code\n");
     }
     // The script that some examples run under a lock.
-    let folder = cli.servers[0].folder();
+    let folder = cli.servers[0].dir();
     let report = folder.join("report.sh");
     fs::write(&report, "#!/bin/sh\necho \"the report\"\n").unwrap();
     fs::set_permissions(&report, fs::Permissions::from_mode(0o755)).unwrap();

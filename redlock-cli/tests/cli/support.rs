@@ -125,7 +125,7 @@ impl TestCli {
     /// Compiles C code to a library for `LD_PRELOAD`, and returns its path.
     #[cfg(target_os = "linux")]
     pub(crate) fn compile_library(&self, code: &str) -> std::path::PathBuf {
-        let source = self.servers[0].folder().join("preload.c");
+        let source = self.servers[0].dir().join("preload.c");
         let library = source.with_extension("so");
         std::fs::write(&source, code).unwrap();
         let mut compiler = Command::new("cc");
@@ -150,7 +150,7 @@ impl TestCli {
     }
 
     pub(crate) fn continue_servers(&self) {
-        self.servers.iter().for_each(Server::cont);
+        self.servers.iter().for_each(Server::resume);
     }
 }
 

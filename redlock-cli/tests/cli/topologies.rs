@@ -85,7 +85,7 @@ fn a_private_authority_and_a_client_certificate_work() {
         .start()
         .unwrap();
     let certificate = server.certificate().unwrap();
-    let key = server.folder().join("key.pem");
+    let key = server.dir().join("key.pem");
     let certificate = certificate.to_str().unwrap();
     let key = key.to_str().unwrap();
     assert_commands_work(

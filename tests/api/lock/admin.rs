@@ -9,7 +9,7 @@ use redlocks::{
     admin::{KeyState, ListedLock, LockState, NodeResult},
     node::{Delivery, FailureKind, NodeError, Resource},
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::Instant;
 
 use super::custom_node::CustomNode;
@@ -62,7 +62,7 @@ async fn the_state_is_unknown_if_too_many_nodes_fail() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     nodes.script(1, RequestKind::Inspect, DOWN);
     nodes.script(2, RequestKind::Inspect, Fault::Hang);
     let start = Instant::now();
@@ -147,7 +147,7 @@ async fn a_reset_reports_the_removed_keys_and_notifies_waiters() {
         .build()
         .unwrap();
     let guard = redlock.lock("r").await.unwrap();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     nodes.script(2, RequestKind::Reset, DOWN);
     let other = nodes.redlock();
     let start = Instant::now();
@@ -193,7 +193,7 @@ async fn an_extension_after_a_reset_fails() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert!(nodes.redlock().reset("r").await.unwrap().is_complete());
     assert!(
         guard.is_valid(),
@@ -248,7 +248,7 @@ async fn two_hundred_locks(nodes: &Nodes) -> (Redlock, Vec<Guard>) {
             guards.push(redlock.lock(format!("{kind}:{number}")).await.unwrap());
         }
     }
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     (redlock, guards)
 }
 
@@ -368,7 +368,7 @@ async fn a_reset_removes_a_lock_that_is_being_extended() {
     let builder = nodes.builder().ttl(8 * SECOND).node_timeout(2 * SECOND);
     let redlock = builder.renewal(Renewal::off()).build().unwrap();
     let guard = redlock.lock("r").await.unwrap();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     nodes.script(1, RequestKind::Reset, Fault::DelayRequest(500 * MS));
     nodes.script(2, RequestKind::Reset, Fault::DelayRequest(1000 * MS));
     let operator = nodes.builder().node_timeout(2 * SECOND).build().unwrap();
@@ -387,7 +387,7 @@ async fn a_reset_removes_a_lock_that_is_being_extended() {
     assert_eq!((reset.removed(), reset.is_complete()), (3, true));
     assert!(lost.is_ok(), "extended {extended} times");
     assert!(extended > 5 && !guard.is_valid());
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(nodes.count_keys(), 0);
 }
 
@@ -402,7 +402,7 @@ async fn a_reset_does_not_remove_the_next_holder() {
         .build()
         .unwrap();
     let _guard = redlock.lock("r").await.unwrap();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     nodes.script(2, RequestKind::Reset, Fault::DelayReply(SECOND));
     let next = async {
         tokio::time::sleep(100 * MS).await;
@@ -423,13 +423,13 @@ async fn with_a_key_prefix_resetting_one_resource_ends_a_lock_on_several() {
         .key_prefix("{app}:");
     let redlock = builder.build().unwrap();
     let guard = redlock.lock_all(["a", "b", "c"]).await.unwrap();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let operator = nodes.builder().key_prefix("{app}:").build().unwrap();
     assert_eq!(operator.reset("b").await.unwrap().removed(), 3);
     let start = Instant::now();
     assert_eq!(guard.lost().await, LossReason::QuorumLost);
     assert!(start.elapsed() < 21 * SECOND, "{:?}", start.elapsed());
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(
         nodes.count_keys(),
         0,

@@ -18,7 +18,7 @@ use redlocks::{
     node::{Delivery, FailureKind, Ttl, Vote},
     settings::RestartPolicy,
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, advance, sleep};
 
 #[tokio::test(start_paused = true)]
@@ -86,7 +86,7 @@ async fn a_request_that_was_not_sent_is_not_released() {
     };
     nodes.script(0, RequestKind::Acquire, fault);
     redlock.lock("r").try_acquire().await.unwrap_err();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(nodes.memory(0).calls().total(), 0);
 }
 
@@ -291,7 +291,7 @@ fn a_guard_may_outlive_its_runtime_and_the_redlock_works_in_the_next() {
     let second = runtime();
     second.block_on(async {
         drop(redlock.lock("other").await.unwrap());
-        assert!(redlock.flush(FLUSH_LIMIT).await);
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
         assert_eq!(nodes.tokens("other"), [None, None, None]);
     });
 }

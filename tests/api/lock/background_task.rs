@@ -16,7 +16,7 @@ use redlock_core::{
     Guard, KeyState, LockNode, NodeError, Redlock, Reply, Request, Resource, TokioRuntime,
 };
 use redlock_testkit::MemoryNode;
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::{
     task::{coop::consume_budget, yield_now},
     time::advance,
@@ -26,7 +26,7 @@ use tokio::{
 async fn a_request_is_not_polled_again_for_lack_of_budget() {
     let (redlock, guards, polls) = many_locks().await;
     drop(guards);
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(polls.load(Ordering::Relaxed), MANY);
 }
 
@@ -72,7 +72,7 @@ async fn many_locks() -> (Redlock, Vec<Guard>, Arc<AtomicUsize>) {
     let redlock = builder.build().unwrap();
     let locks = (0..MANY).map(|number| redlock.lock(number.to_string()).into_future());
     let guards = try_join_all(locks).await.unwrap();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     polls.store(0, Ordering::Relaxed);
     (redlock, guards, polls)
 }

@@ -18,7 +18,7 @@ use redlocks::{
     ReleaseOutcome,
     node::{Delivery, FailureKind},
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, sleep};
 
 #[tokio::test(start_paused = true)]
@@ -30,7 +30,7 @@ async fn an_unreachable_node_is_not_released() {
     let release = redlock.lock("r").await.unwrap().release().await;
     assert!(release.is_released());
     drop(redlock.lock("r").await.unwrap());
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(start.elapsed(), Duration::ZERO);
     assert_eq!(nodes.memory(2).calls().total(), 0);
 }
@@ -168,7 +168,7 @@ async fn a_call_that_never_returns_is_abandoned() {
     let guard = redlock.lock("r").await.unwrap();
     guard.release().await;
     let start = Instant::now();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert!(start.elapsed() < 3 * SECOND, "{:?}", start.elapsed());
     assert_eq!(
         nodes.memory(2).calls().release,
@@ -229,7 +229,7 @@ async fn flush_does_not_wait_for_later_locks() {
         sleep(25 * MS).await;
         redlock.lock("r").await.unwrap().release().await;
         let start = Instant::now();
-        assert!(redlock.flush(FLUSH_LIMIT).await);
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
         start.elapsed()
     };
     let took = tokio::select! {
@@ -255,7 +255,7 @@ async fn a_waker_called_by_the_clean_up_may_use_the_redlock() {
     let guard = redlock.lock("later").await.unwrap();
     let waker = Waker::from(Arc::new(DropGuard(std::sync::Mutex::new(Some(guard)))));
     drop(redlock.lock("r").await.unwrap());
-    let mut settled = Box::pin(redlock.flush(FLUSH_LIMIT));
+    let mut settled = Box::pin(redlock.flush(FLUSH_TIMEOUT));
     assert!(
         settled
             .as_mut()
@@ -396,7 +396,7 @@ async fn release_is_retried_unless_the_acquire_was_redirected() {
             _ => Fault::None,
         });
         drop(redlock.lock("r").try_acquire().await);
-        assert!(redlock.flush(FLUSH_LIMIT).await);
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
         assert_eq!(releases.load(Ordering::Relaxed), expected, "{acquire:?}");
     }
 }

@@ -11,7 +11,7 @@ use redlocks::{
     node::{Delivery, FailureKind},
     observe::Observer,
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, sleep};
 
 use super::event_log::EventLog;
@@ -43,7 +43,7 @@ async fn events_contain_all_resources() {
         .unwrap()
         .release()
         .await;
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let events = log.shown();
     assert_eq!(events.len(), 5, "{events:?}");
     for event in events {
@@ -57,7 +57,7 @@ async fn events_contain_all_resources() {
 async fn a_lock_rejected_for_a_duplicate_server_is_not_reported_as_acquired() {
     let (redlock, log) = observed(super::config_errors::with_alias());
     redlock.lock("r").await.unwrap_err();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(
         log.read(),
         ["attempted 1 granted", "gave up unusable after 1 in 0ns"]
@@ -75,7 +75,7 @@ async fn a_lock_rejected_for_its_fence_is_not_reported_as_acquired() {
     let nodes = Nodes::new(3);
     let (redlock, log) = observed(nodes.builder());
     redlock.lock("r").fenced().await.unwrap().release().await;
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     log.read();
     for node in 0..3 {
         nodes.memory(node).clear_counter(&"r".try_into().unwrap());
@@ -87,7 +87,7 @@ async fn a_lock_rejected_for_its_fence_is_not_reported_as_acquired() {
         .retry(Retry::none())
         .await
         .unwrap_err();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let events = log.read();
     assert!(
         events
@@ -108,7 +108,7 @@ async fn nodes_that_fail_an_admin_request_are_reported() {
     let (redlock, log) = observed(nodes.builder());
     let holder = nodes.redlock();
     let guard = holder.lock("order:1").await.unwrap();
-    assert!(holder.flush(FLUSH_LIMIT).await);
+    assert!(holder.flush(FLUSH_TIMEOUT).await);
     let failed = ["failed b Unreachable", "failed c TimedOut"].map(str::to_owned);
     let events = || log.read().into_iter().collect::<BTreeSet<_>>();
 

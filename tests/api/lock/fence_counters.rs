@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redlock_testkit::MemoryNode;
 use redlocks::{Error, Fence, Redlock, Retry, node::Resource};
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -17,7 +17,7 @@ async fn next_fence(redlock: &Redlock) -> Result<Fence, Error> {
     let guard = redlock.lock("r").fenced().retry(Retry::none()).await?;
     let fence = guard.fence();
     guard.release().await;
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     Ok(fence)
 }
 
@@ -65,7 +65,7 @@ async fn a_smaller_fence_than_before_is_an_error() {
         matches!(error, Error::FenceRegression { last_issued, .. } if last_issued == before),
         "{error}"
     );
-    assert!(first.flush(FLUSH_LIMIT).await);
+    assert!(first.flush(FLUSH_TIMEOUT).await);
     // When the clocks have caught up, fences grow again.
     tokio::time::sleep(48 * HOUR).await;
     assert!(next_fence(&first).await.unwrap() > before);

@@ -10,7 +10,7 @@ use redlocks::{
     Error, Lease, LossReason, ReleaseOutcome,
     node::{Delivery, FailureKind, NodeError, Resource},
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, advance, sleep};
 
 #[tokio::test(start_paused = true)]
@@ -64,7 +64,7 @@ async fn extending_an_expired_guard_sends_no_request() {
         r#"lost "r": it expired before it was extended"#
     );
     // The key briefly outlives the validity, and the clean-up removes it.
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(nodes.count_keys(), 0);
 }
 
@@ -221,7 +221,7 @@ async fn a_shorter_extension_that_is_polled_late_does_not_change_the_lease() {
                 assert_eq!(extended.ttl(), lease.ttl());
             }
         }
-        assert!(redlock.flush(FLUSH_LIMIT).await);
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
         assert_eq!(nodes.count_keys(), 3);
         assert!(redlock.adopt(&arrived).await.unwrap().is_valid());
     }
@@ -436,7 +436,7 @@ async fn another_process_can_extend_adopt_and_release_a_lease() {
     let second = nodes.redlock();
 
     let lease = first.lock("r").await.unwrap().into_lease();
-    assert!(first.flush(FLUSH_LIMIT).await);
+    assert!(first.flush(FLUSH_TIMEOUT).await);
     assert_eq!(nodes.count_keys(), 3, "into_lease releases nothing");
 
     // Another process knows only the resource, the token and the TTL.
@@ -500,7 +500,7 @@ async fn a_lease_can_be_adopted_after_an_outage() {
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     nodes.memory(0).resume();
     nodes.memory(1).resume();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(nodes.count_keys(), 3);
     assert!(redlock.adopt(&lease).await.unwrap().is_valid());
     nodes.assert_clean(&redlock).await;

@@ -6,7 +6,7 @@ use redlocks::{
     Error, Fence, Lease, LossReason, Redlock, ReleaseOutcome, Renewal,
     node::{Capability, Resource},
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, sleep};
 
 use crate::support::{MS, Nodes, SECOND, VALIDITY};
@@ -41,7 +41,7 @@ async fn resources_are_locked_together_with_one_call_per_node() {
         "{message}"
     );
     assert_eq!(nodes.tokens("c"), [None, None, None]);
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
 
     let released = guard.release().await;
     assert!(released.is_released(), "{released}");

@@ -13,7 +13,7 @@ use redlocks::{
     node::Resource,
     observe::{Event, EventKind, NodeFailed, NodeRecovered, Observer, Warning},
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, sleep};
 
 use super::event_log::EventLog;
@@ -69,7 +69,7 @@ async fn acquire_release_and_drop() {
             dropped
         ]
     );
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(log.read_all(), ["freed Released"]);
     sleep(5 * SECOND).await;
     assert_eq!(
@@ -173,7 +173,7 @@ async fn cancelled_calls() {
         ["attempted 1 cancelled", "gave up cancelled after 1 in 10ms"]
     );
     (0..3).for_each(|node| nodes.memory(node).resume());
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     // Cancel calls while they wait for another client, and while they are queued in this process.
     nodes.occupy(0..3, "r", 10 * SECOND).await;
     let guard = redlock.lock("s").await.unwrap();
@@ -207,7 +207,7 @@ async fn a_failed_node_is_reported_once_per_call() {
     nodes.memory(1).crash();
     nodes.memory(2).crash();
     redlock.lock("r").try_acquire().await.unwrap_err();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let events = log.read();
     let failed = ["failed b Unreachable", "failed c Unreachable"];
     let end = [
@@ -234,7 +234,7 @@ async fn a_hanging_node_is_reported_when_the_node_timeout_passes() {
     assert_eq!(log.read(), [""; 0]);
     nodes.memory(2).restart();
     drop(guard);
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(log.read().len(), 1);
 }
 
@@ -270,7 +270,7 @@ async fn extensions_by_renewal_and_by_the_holder() {
     assert_eq!(log.gauges(), (0, 0));
     assert_eq!(log.count("lost Expired"), 1);
     drop(guard);
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!((log.count("lost"), log.count("released")), (1, 0));
 }
 
@@ -431,7 +431,7 @@ async fn cause_all_events(nodes: &Nodes, redlock: &Redlock) {
         panic!("while the guard is held");
     });
     unwinds.join().unwrap_err();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let guard = redlock.lock("s").await.unwrap();
     for node in 0..2 {
         nodes.script(node, RequestKind::Extend, Fault::DropReply);
@@ -440,7 +440,7 @@ async fn cause_all_events(nodes: &Nodes, redlock: &Redlock) {
     sleep(400 * MS).await;
     guard.lost().await;
     (0..2).for_each(|node| nodes.memory(node).restart());
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
 }
 
 #[tokio::test(start_paused = true)]
@@ -535,7 +535,7 @@ async fn gauges_return_to_zero() {
         task.await.unwrap();
     }
     nodes.memory(2).resume();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(log.gauges(), (0, 0));
     assert_eq!(log.count("waiting"), log.count("waited"));
     let ends = ["released", "detached", "lost"].map(|end| log.count(end));

@@ -11,7 +11,7 @@ use std::{
 use futures::{FutureExt, future::join_all};
 use redlock_testkit::{Fault, RequestKind};
 use redlocks::{Error, Redlock};
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, sleep};
 
 use crate::support::{MS, Nodes, SECOND};
@@ -35,7 +35,7 @@ async fn the_queue_of_one_process_is_fair_and_sends_no_additional_requests() {
     // `join_all` polls the tasks in this order.
     join_all(tasks).await;
     assert_eq!(*order.lock().unwrap(), (0..TASKS).collect::<Vec<_>>());
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let calls = nodes.memory(0).calls();
     assert_eq!(
         (calls.acquire, calls.release),

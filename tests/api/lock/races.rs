@@ -13,7 +13,7 @@ use redlocks::{
     Guard, LossReason, Redlock, Renewal,
     runtime::{Moment, NoRuntime, Runtime, TokioRuntime},
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::sleep;
 
 use crate::support::{MS, Nodes, SECOND, paused_runtime};
@@ -282,7 +282,7 @@ async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
     for holder in holders {
         holder.await.unwrap();
     }
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(nodes.count_keys(), 0);
     let extended = nodes.memory(0).calls().extend;
     // Calls to `extend` and `adopt` account for 1400 extensions. The rest are renewals.

@@ -15,7 +15,7 @@ use redlocks::{
     node::Resource,
     runtime::{Moment, NoRuntime, OsRandom, Random, RandomError, Runtime, TokioRuntime},
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, advance, sleep};
 
 use crate::support::{LEAD, MS, Nodes, SECOND, VALIDITY, paused_runtime};
@@ -240,7 +240,7 @@ async fn a_lock_is_lost_at_its_maximum_hold_time() {
     sleep(4 * SECOND).await;
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
     sleep(SECOND).await;
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_some());
 }
 
@@ -289,7 +289,7 @@ async fn a_lock_is_kept_for_its_minimum_hold_time() {
     assert_eq!(start.elapsed(), Duration::ZERO, "the release must not wait");
     sleep(799 * MS).await;
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(nodes.count_keys(), 0);
     assert_eq!(start.elapsed(), 800 * MS);
 
@@ -297,7 +297,7 @@ async fn a_lock_is_kept_for_its_minimum_hold_time() {
     drop(lock.clone().await.unwrap());
     sleep(799 * MS).await;
     assert_eq!(nodes.count_keys(), 3);
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let guard = lock.clone().await.unwrap();
     sleep(800 * MS).await;
     assert!(guard.release().await.is_released());

@@ -9,7 +9,7 @@ use redlocks::{
     Error, Guard, LossReason, Redlock, Renewal,
     node::{Delivery, FailureKind},
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep, timeout},
@@ -45,7 +45,7 @@ async fn reset_all_also_removes_a_lock_that_is_being_renewed() {
         let holder = builder.renewal(Renewal::off()).build().unwrap();
         let operator = nodes.builder().node_timeout(2 * SECOND).build().unwrap();
         let guard = holder.lock("order:1").await.unwrap();
-        assert!(holder.flush(FLUSH_LIMIT).await);
+        assert!(holder.flush(FLUSH_TIMEOUT).await);
         for node in [0, 1] {
             nodes.script(
                 node + 1,
@@ -78,7 +78,7 @@ async fn reset_all_also_removes_a_lock_that_is_being_renewed() {
         // A node on which the key was restored is listed again.
         labels.dedup();
         assert_eq!(labels, ["a", "b", "c"]);
-        assert!(holder.flush(FLUSH_LIMIT).await);
+        assert!(holder.flush(FLUSH_TIMEOUT).await);
         assert_eq!(nodes.count_keys(), 0);
     }
 }
@@ -96,7 +96,7 @@ async fn a_hanging_node_does_not_delay_reset_all() {
     for number in 0..100 {
         guards.push(redlock.lock(format!("order:{number}")).await.unwrap());
     }
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     nodes.memory(2).hang();
     let start = Instant::now();
     let results: Vec<_> = redlock.reset_all("order:").unwrap().collect().await;
@@ -130,7 +130,7 @@ async fn reset_all_does_not_remove_the_next_holder() {
         .build()
         .unwrap();
     let _guard = holder.lock("order:1").await.unwrap();
-    assert!(holder.flush(FLUSH_LIMIT).await);
+    assert!(holder.flush(FLUSH_TIMEOUT).await);
     // The last node's reply names the old holder, but arrives after a new holder has acquired the
     // lock.
     nodes.script(2, RequestKind::List, Fault::DelayReply(SECOND));
@@ -181,7 +181,7 @@ async fn a_reset_notifies_the_holder_and_the_waiter_of_the_same_redlock() {
         let builder = nodes.builder().ttl(60 * SECOND).node_timeout(50 * MS);
         let redlock = builder.renewal(renewal).build().unwrap();
         let guard = redlock.lock("r").await.unwrap();
-        assert!(redlock.flush(FLUSH_LIMIT).await);
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
         let waiting = start_waiter(&redlock).await;
         let start = Instant::now();
         reset(&redlock, all).await;
@@ -201,14 +201,14 @@ async fn after_a_reset_the_next_waiter_waits_neither_for_the_grace_nor_for_the_m
         let builder = nodes.builder().ttl(60 * SECOND).node_timeout(50 * MS);
         let redlock = builder.grace(grace).build().unwrap();
         let guard = redlock.lock("r").min_hold(min_hold).await.unwrap();
-        assert!(redlock.flush(FLUSH_LIMIT).await);
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
         let waiting = start_waiter(&redlock).await;
         let start = Instant::now();
         reset(&redlock, false).await;
         assert_eq!(guard.lost().await, LossReason::QuorumLost);
         let next = waiting.await.unwrap().unwrap();
         assert!(start.elapsed() < SECOND, "{:?}", start.elapsed());
-        assert!(redlock.flush(FLUSH_LIMIT).await);
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
         assert!(next.is_valid());
         assert_eq!(nodes.tokens("r"), vec![Some(next.token().clone()); 3]);
     }
@@ -225,11 +225,11 @@ async fn resetting_one_resource_ends_a_lock_on_several() {
         .unwrap();
     let both = redlock.lock_all(["a", "b"]).await.unwrap();
     let other = redlock.lock("c").await.unwrap();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(redlock.reset("b").await.unwrap().removed(), 3);
     assert!(!both.is_valid());
     assert!(other.is_valid(), "the reset must not affect other locks");
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert!(
         nodes.tokens("a").iter().all(Option::is_none),
         "the other resource must be released"
@@ -247,7 +247,7 @@ async fn a_reset_on_a_minority_does_not_end_the_lock() {
         .build()
         .unwrap();
     let guard = redlock.lock("r").await.unwrap();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     for node in 0..2 {
         nodes.script(node, RequestKind::Reset, DOWN);
     }

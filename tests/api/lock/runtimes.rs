@@ -18,7 +18,7 @@ use redlocks::{
     node::{Resource, Token, Ttl},
     runtime::{Moment, NoRuntime, Runtime, TokioRuntime},
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::{
     task::yield_now,
     time::{Instant, timeout},
@@ -61,7 +61,7 @@ impl TwoRuntimes {
             }
             let redlock = builder.renewal(Renewal::off()).build().unwrap();
             redlock.lock("first").await.unwrap().release().await;
-            assert!(redlock.flush(FLUSH_LIMIT).await);
+            assert!(redlock.flush(FLUSH_TIMEOUT).await);
             (nodes, redlock)
         });
         Self {
@@ -96,7 +96,7 @@ impl TwoRuntimes {
             yield_now().await;
             drop(unblock);
             let start = Instant::now();
-            assert!(redlock.flush(FLUSH_LIMIT).await);
+            assert!(redlock.flush(FLUSH_TIMEOUT).await);
             assert!(start.elapsed() < 900 * MS, "the keys may have expired");
         });
         let has_key = |node: &MemoryNode| node.keys().iter().any(|key| key.token != other_client());
@@ -276,7 +276,7 @@ fn the_last_release_waits_100_ms_for_slow_nodes() {
         let builder = Redlock::builder().nodes(nodes[..2].to_vec()).node(slow);
         let redlock = builder.ttl(600 * SECOND).runtime(exit).build().unwrap();
         let guard = tokio.block_on(redlock.lock("r").into_future()).unwrap();
-        assert!(tokio.block_on(redlock.flush(FLUSH_LIMIT)));
+        assert!(tokio.block_on(redlock.flush(FLUSH_TIMEOUT)));
         drop(tokio);
         drop(guard);
         assert!(ended.recv().unwrap());

@@ -3,7 +3,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::join_all;
 use redlock_testkit::{Fault, MemoryNode, RequestKind};
 use redlocks::{Error, Guard, observe::*};
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, sleep};
 
 use super::{builder, process};
@@ -115,7 +115,7 @@ async fn the_release_of_any_permit_wakes_a_waiter_of_another_process() {
         assert_eq!(*waiting.await.unwrap().unwrap().resource(), name);
         assert!(start.elapsed() < 20 * MS, "{:?}", start.elapsed());
         drop(guards);
-        assert!(here.flush(FLUSH_LIMIT).await);
+        assert!(here.flush(FLUSH_TIMEOUT).await);
     }
 }
 

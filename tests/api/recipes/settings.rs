@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redlock_testkit::MemoryCache;
 use redlocks::{Error, Redlock, RedlockBuilder, Renewal, Retry, settings::Drift};
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::sleep;
 
 use super::builder;
@@ -66,7 +66,7 @@ async fn permits_readers_writers_and_computations_work_with_any_setting() {
             }
             let lock = redlock.rw_lock("r");
             lock.write().await?.release().await;
-            assert!(redlock.flush(FLUSH_LIMIT).await);
+            assert!(redlock.flush(FLUSH_TIMEOUT).await);
             lock.read().await?.release().await;
             let cache = MemoryCache::on_tokio();
             let compute = async || Ok::<_, Error>(String::new());

@@ -15,7 +15,7 @@ use redlock_testkit::NodeExt;
 use redlocks::{Guard, Redlock, redis_rs::RedisNode};
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
+    adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::{Cluster, Options, Server},
 };
@@ -24,7 +24,7 @@ use tokio::{task::JoinSet, time::sleep};
 use crate::managed::support::{has_subscriber, redlock, until};
 use crate::support::{
     HOUR,
-    cluster::{name_on, partial, votes_on},
+    cluster::{grants_lock_on, name_on, partial},
     resource,
 };
 
@@ -102,7 +102,10 @@ async fn a_client_is_kept_while_a_new_one_cannot_reach_the_master_either() {
     let cluster = partial();
     let [lost, kept] = [0, 1].map(|place| name_on(&cluster, place));
     let node = node(Adapter::REDIS_RS, &cluster);
-    until("the node votes", async || votes_on(&node, &kept).await).await;
+    until("the node votes", async || {
+        grants_lock_on(&node, &kept).await
+    })
+    .await;
     let connections = || HashSet::<u64>::from_iter(cluster[1].connections().unwrap());
     let first = connections();
     let scripts = || cluster[1].calls("script|load").unwrap();
@@ -118,7 +121,10 @@ async fn a_client_is_kept_while_a_new_one_cannot_reach_the_master_either() {
     })
     .await;
     assert!(!first.is_disjoint(&connections()));
-    until("the node votes", async || votes_on(&node, &kept).await).await;
+    until("the node votes", async || {
+        grants_lock_on(&node, &kept).await
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -230,7 +236,7 @@ async fn hold(client: &Redlock, tag: &str, count: usize) -> Vec<Guard> {
     let lock = |number| {
         client
             .lock(format!("{{{tag}}}held{number}"))
-            .timeout(PATIENCE)
+            .timeout(TEST_TIMEOUT)
     };
     try_join_all((0..count).map(|number| lock(number).into_future()))
         .await

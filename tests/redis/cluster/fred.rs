@@ -9,18 +9,18 @@ use redlock_core::{LockNode, Vote};
 use redlock_testkit::NodeExt;
 use redlocks::fred::FredNode;
 use redlocks_tests::{
-    adapter::{PATIENCE, cluster_url, patient},
+    adapter::{TEST_TIMEOUT, cluster_url, with_test_timeouts},
     server::Cluster,
 };
 use tokio::time::timeout;
 
-use crate::support::{HOUR, exists, resource, token, ttl, until, votes};
+use crate::support::{HOUR, exists, grants_lock, resource, token, ttl, until};
 
 #[tokio::test]
 #[ignore = "cluster"]
 async fn a_cluster_is_one_node_for_all_its_masters() {
     let mut servers = Cluster::start().unwrap();
-    let node = patient(FredNode::open(cluster_url([servers[0].url()])).unwrap());
+    let node = with_test_timeouts(FredNode::open(cluster_url([servers[0].url()])).unwrap());
     assert_eq!(
         node.label(),
         format!("cluster:127.0.0.1:{}", servers[0].port())
@@ -60,7 +60,7 @@ async fn a_cluster_is_one_node_for_all_its_masters() {
     let slot = servers.slot("moved").unwrap();
     let target = (servers.owner(slot).unwrap() + 1) % 3;
     servers.move_slot(slot, target).unwrap();
-    until(PATIENCE, || async {
+    until(TEST_TIMEOUT, || async {
         node.acquire(&name, &mine, ttl(HOUR)).await.is_ok()
     })
     .await;
@@ -71,16 +71,16 @@ async fn a_cluster_is_one_node_for_all_its_masters() {
     drop(node);
     // Keep the short default timeouts, so that the node soon gives up on the suspended master.
     let node = FredNode::open(cluster_url([servers[0].url()])).unwrap();
-    until(PATIENCE, || votes_everywhere(&node)).await;
+    until(TEST_TIMEOUT, || votes_everywhere(&node)).await;
     servers[2].stop();
     assert!(!votes_everywhere(&node).await);
-    servers[2].cont();
-    until(PATIENCE, || votes_everywhere(&node)).await;
+    servers[2].resume();
+    until(TEST_TIMEOUT, || votes_everywhere(&node)).await;
     servers[2].kill();
-    until(PATIENCE, || async { !votes(&node).await }).await;
+    until(TEST_TIMEOUT, || async { !grants_lock(&node).await }).await;
     drop(node);
     for server in &servers[..2] {
-        until(PATIENCE, || async {
+        until(TEST_TIMEOUT, || async {
             server.connections().unwrap().is_empty()
         })
         .await;
@@ -105,7 +105,7 @@ async fn releases_on_all_masters_of_a_cluster_are_received() {
         })
         .unwrap(),
     ]
-    .map(patient);
+    .map(with_test_timeouts);
     let mine = token("mine");
     for (receiver, sender) in [(0, 1), (1, 2), (2, 0), (2, 2)] {
         let (receiver, sender): (&FredNode, &FredNode) = (&nodes[receiver], &nodes[sender]);
@@ -118,7 +118,7 @@ async fn releases_on_all_masters_of_a_cluster_are_received() {
             );
             let reply = sender.release_and_notify(&name, &mine).await;
             assert_eq!(reply.unwrap(), Vote::granted());
-            let notification = timeout(PATIENCE, notifications.next())
+            let notification = timeout(TEST_TIMEOUT, notifications.next())
                 .await
                 .unwrap()
                 .unwrap();
@@ -134,7 +134,10 @@ async fn releases_on_all_masters_of_a_cluster_are_received() {
     // Subscriptions end when any of the servers dies.
     let mut notifications = nodes[0].subscribe_to(&resource("r"), None).await.unwrap();
     servers[2].kill();
-    assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
+    assert_eq!(
+        timeout(TEST_TIMEOUT, notifications.next()).await.unwrap(),
+        None
+    );
 }
 
 #[tokio::test]
@@ -147,7 +150,7 @@ async fn a_clustered_client_locks_and_lists_on_all_masters() {
         ..Config::default()
     };
     let client = Builder::from_config(config).build().unwrap();
-    let node = patient(FredNode::new(client).unwrap());
+    let node = with_test_timeouts(FredNode::new(client).unwrap());
     let mine = token("mine");
     let names: Vec<_> = (10..40)
         .map(|number| resource(&format!("r{number}")))
@@ -181,7 +184,7 @@ async fn a_clustered_client_locks_and_lists_on_all_masters() {
 async fn votes_everywhere(node: &FredNode) -> bool {
     // The names are random. With this many, each master gets one.
     for _ in 0..60 {
-        if !votes(node).await {
+        if !grants_lock(node).await {
             return false;
         }
     }

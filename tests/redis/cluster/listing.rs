@@ -11,13 +11,13 @@ use redlock_testkit::{
 };
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
+    adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::{Cluster, Options, Server},
 };
 
 use crate::support::{
-    HOUR, cluster::partial, reports_eviction, resource, token, ttl, until, votes,
+    HOUR, cluster::partial, grants_lock, reports_eviction, resource, token, ttl, until,
 };
 
 /// The indices of the masters, sorted by address. Listing visits them in this order.
@@ -68,7 +68,7 @@ async fn list(
 
 /// Listing may fail until the client knows all masters, but is never incomplete.
 async fn expect_complete_list(node: &AnyNode, held: &HashSet<(String, Token)>) {
-    until(PATIENCE, async || match list(node, None).await {
+    until(TEST_TIMEOUT, async || match list(node, None).await {
         Ok((found, _)) => {
             assert_eq!(found, *held);
             true
@@ -128,7 +128,7 @@ async fn listing_fails_without_a_connection_to_a_master(adapter: Adapter) {
     }
     cluster[1].restart().unwrap();
     cluster.wait_until_ok().unwrap();
-    until(PATIENCE, async || list(&node, None).await.is_ok()).await;
+    until(TEST_TIMEOUT, async || list(&node, None).await.is_ok()).await;
 }
 
 /// Moves all slots of a master to another, while there are no locks.
@@ -156,7 +156,7 @@ async fn move_all_slots(cluster: &Cluster, place: usize, other: usize) {
             && info.contains("cluster_slots_ok:16384\r")
             && info.contains("cluster_state:ok")
     };
-    until(PATIENCE, async || {
+    until(TEST_TIMEOUT, async || {
         // Servers may have received outdated messages from each other meanwhile.
         for server in cluster.iter().filter(|server| !is_done(server)) {
             let _ = server.cmd::<()>(&["CLUSTER", "DELSLOTSRANGE", first, last]);
@@ -261,7 +261,7 @@ async fn a_cursor_for_other_masters_is_rejected(adapter: Adapter) {
     for made_up in [&*elsewhere, "nowhere:1", "nowhere", ""] {
         let cursor = Cursor::new(from.replace(&first, made_up).into_bytes());
         errors.push(node.list("order:", Some(&cursor)).await.unwrap_err());
-        assert!(votes(&node).await);
+        assert!(grants_lock(&node).await);
     }
     let (found, _) = list(&node, None).await.unwrap();
     assert_eq!(found, held);
@@ -297,7 +297,7 @@ async fn listing_fails_if_a_master_is_replaced_meanwhile(adapter: Adapter) {
         assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
         // The client notices it after a while.
         until(
-            PATIENCE,
+            TEST_TIMEOUT,
             async || matches!(list(&node, None).await, Ok((all, _)) if all == held),
         )
         .await;
@@ -328,7 +328,7 @@ async fn listing_fails_while_keys_are_moving(adapter: Adapter) {
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
     cluster.finish_move(slot, target).unwrap();
     until(
-        PATIENCE,
+        TEST_TIMEOUT,
         async || matches!(list(&node, None).await, Ok((all, _)) if all == held),
     )
     .await;
@@ -358,7 +358,7 @@ async fn a_failed_listing_keeps_the_connections(adapter: Adapter) {
     let before = cluster[third].connections().unwrap();
     for _ in 0..3 {
         list(&node, None).await.unwrap_err();
-        assert!(votes(&node).await);
+        assert!(grants_lock(&node).await);
     }
     let after = cluster[third].connections().unwrap();
     // The client library may have opened an extra connection to discover masters.
@@ -396,7 +396,7 @@ async fn listing_fails_if_the_cluster_is_down(adapter: Adapter) {
             .unwrap();
     }
     cluster[1].kill();
-    until(PATIENCE, async || {
+    until(TEST_TIMEOUT, async || {
         page(&cluster[0]).is_err_and(|error| error.contains("cannot be read"))
     })
     .await;

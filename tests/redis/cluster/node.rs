@@ -11,15 +11,16 @@ use redlock_testkit::NodeExt;
 use redlocks::adapter::{Durability, ServerCache};
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
-    each_adapter, timeouts,
+    adapter::{AnyNode, TEST_TIMEOUT},
+    each_adapter,
     server::{Cluster, Options},
+    timeouts,
 };
 use tokio::time::timeout;
 
 use crate::support::{
     HOUR,
-    cluster::{disconnect_clients, name_on, votes_on},
+    cluster::{disconnect_clients, grants_lock_on, name_on},
     reports_eviction, resource, token, ttl,
 };
 
@@ -55,7 +56,7 @@ async fn only_resources_of_one_slot_can_be_locked_together(adapter: Adapter) {
         );
         let reply = node.release_and_notify(&all, &mine).await.unwrap();
         assert_eq!(reply, Vote::granted());
-        let notification = timeout(PATIENCE, notifications.next())
+        let notification = timeout(TEST_TIMEOUT, notifications.next())
             .await
             .unwrap()
             .unwrap();
@@ -95,7 +96,7 @@ fn durability_and_a_quarantine_are_errors_that_name_an_alternative(adapter: Adap
     let quarantine = RestartPolicy::Quarantine { max_ttl: ttl(HOUR) };
     for error in [
         node.clone()
-            .durable(Durability::replicated(1, PATIENCE))
+            .durable(Durability::replicated(1, TEST_TIMEOUT))
             .unwrap_err(),
         node.clone().restart_policy(quarantine).unwrap_err(),
     ] {
@@ -169,7 +170,7 @@ async fn all_keys_of_a_resource_share_a_slot_with_any_key_prefix(adapter: Adapte
             .node(adapter.cluster(cluster.urls()))
             .key_prefix(prefix);
         let redlock = builder
-            .node_timeout(PATIENCE)
+            .node_timeout(TEST_TIMEOUT)
             .ttl(Duration::from_millis(HOUR));
         let redlock = redlock.build().unwrap();
         for name in ["r", "{r}", "a{r}b", "a}b", "{", "{}", "}{"] {
@@ -186,7 +187,7 @@ each_adapter!(
 );
 async fn each_master_of_a_cluster_is_checked_for_eviction(adapter: Adapter) {
     let cluster = Cluster::with(3, &Options::new().persistent()).unwrap();
-    assert!(votes_on(&adapter.cluster(cluster.urls()).strict(), "r").await);
+    assert!(grants_lock_on(&adapter.cluster(cluster.urls()).strict(), "r").await);
     for setting in [["maxmemory", "100mb"], ["maxmemory-policy", "allkeys-lru"]] {
         cluster[2]
             .cmd::<()>(&["CONFIG", "SET", setting[0], setting[1]])
@@ -208,7 +209,7 @@ async fn each_master_of_a_cluster_is_checked_for_eviction(adapter: Adapter) {
         "{error}"
     );
     let node = adapter.cluster(cluster.urls());
-    assert!(votes_on(&node, "r").await && reports_eviction(&node));
+    assert!(grants_lock_on(&node, "r").await && reports_eviction(&node));
 }
 
 each_adapter!(
@@ -235,7 +236,7 @@ async fn a_release_on_one_master_notifies_subscribers_on_all(adapter: Adapter) {
         let reply = holder.release_and_notify(&name, &mine).await.unwrap();
         assert_eq!(reply, Vote::granted());
         for notifications in &mut all {
-            let notification = timeout(PATIENCE, notifications.next())
+            let notification = timeout(TEST_TIMEOUT, notifications.next())
                 .await
                 .unwrap()
                 .unwrap();
@@ -274,7 +275,7 @@ each_adapter!(
 );
 async fn requests_that_are_not_polled_do_not_jam_the_connection(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
-    crate::support::assert_not_jammed(&adapter.cluster(cluster.urls())).await;
+    crate::support::assert_unpolled_requests_do_not_block(&adapter.cluster(cluster.urls())).await;
 }
 
 each_adapter!(
@@ -291,7 +292,7 @@ async fn one_cluster_listed_as_three_urls_is_rejected(adapter: Adapter) {
     ] {
         assert!(error.to_string().contains("are the same server"), "{error}");
     }
-    redlock.flush(PATIENCE).await;
+    redlock.flush(TEST_TIMEOUT).await;
     for master in cluster.iter() {
         assert_eq!(master.keys().unwrap(), [""; 0]);
     }

@@ -6,8 +6,8 @@ use futures::{StreamExt, stream::BoxStream};
 use redlock_core::{LockNode, Notification, Redlock};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
-    Adapter, FLUSH_LIMIT,
-    adapter::{AnyNode, PATIENCE},
+    Adapter, FLUSH_TIMEOUT,
+    adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::Cluster,
 };
@@ -48,7 +48,7 @@ async fn assert_release_notifies(
     .await
     .unwrap();
     assert_eq!(messages(cluster), before + 2);
-    timeout(PATIENCE, stream.next()).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, stream.next()).await.unwrap().unwrap();
 }
 
 each_adapter!(
@@ -71,7 +71,7 @@ async fn free_locks_send_no_message_between_servers(adapter: Adapter) {
     ] {
         assert!(guard.release().await.is_released());
     }
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(messages(&cluster), 0);
 }
 

@@ -8,26 +8,26 @@ use redlock_core::{Delivery, FailureKind, KeyState, LockNode, RestartPolicy, Vot
 use redlock_testkit::NodeExt;
 use redlocks::{adapter::Durability, redis_rs::RedisNode};
 use redlocks_tests::{
-    adapter::{PATIENCE, cluster_url, patient},
+    adapter::{TEST_TIMEOUT, cluster_url, with_test_timeouts},
     server::{Cluster, Server},
 };
 use tokio::time::timeout;
 
 use crate::support::{
-    HOUR, RETURN,
-    cluster::{disconnect_clients, name_on, partial, votes_on},
+    HOUR, RECOVERY_TIMEOUT,
+    cluster::{disconnect_clients, grants_lock_on, name_on, partial},
     exists, resource, token, ttl, until,
 };
 
 fn node(cluster: &Cluster) -> RedisNode {
-    patient(RedisNode::open(cluster_url(cluster.urls())).unwrap())
+    with_test_timeouts(RedisNode::open(cluster_url(cluster.urls())).unwrap())
 }
 
 #[tokio::test]
 #[ignore = "cluster"]
 async fn a_borrowed_cluster_connection_supports_neither_a_quarantine_nor_durability() {
     let cluster = Cluster::start().unwrap();
-    let client = ClusterClient::builder(cluster.urls()).connection_timeout(PATIENCE);
+    let client = ClusterClient::builder(cluster.urls()).connection_timeout(TEST_TIMEOUT);
     let connection = client
         .build()
         .unwrap()
@@ -39,7 +39,7 @@ async fn a_borrowed_cluster_connection_supports_neither_a_quarantine_nor_durabil
         node.clone()
             .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) })
             .unwrap_err(),
-        node.durable(Durability::replicated(1, PATIENCE))
+        node.durable(Durability::replicated(1, TEST_TIMEOUT))
             .unwrap_err(),
     ] {
         assert!(
@@ -112,20 +112,20 @@ async fn a_dead_master_affects_only_its_own_resources() {
     let node = node(&cluster);
     let lost = name_on(&cluster, 0);
     let kept = name_on(&cluster, 1);
-    assert!(votes_on(&node, &lost).await && votes_on(&node, &kept).await);
+    assert!(grants_lock_on(&node, &lost).await && grants_lock_on(&node, &kept).await);
     cluster[0].kill();
     let name = resource(&lost);
     let mine = token("mine");
     let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Closed, "{error}");
     for _ in 0..50 {
-        assert!(!votes_on(&node, &lost).await);
+        assert!(!grants_lock_on(&node, &lost).await);
     }
-    until(RETURN, || votes_on(&node, &kept)).await;
+    until(RECOVERY_TIMEOUT, || grants_lock_on(&node, &kept)).await;
     cluster[0].restart().unwrap();
     // The server joins the cluster after two seconds.
     cluster.wait_until_ok().unwrap();
-    until(RETURN, || votes_on(&node, &lost)).await;
+    until(RECOVERY_TIMEOUT, || grants_lock_on(&node, &lost)).await;
 }
 
 /// When a master dies, the `redis` crate retries on other members and returns their redirection,
@@ -138,7 +138,7 @@ async fn redirection_to_dead_master_is_not_reported_as_unsent() {
     let name = resource(&name_on(&cluster, 0));
     node.check().await.unwrap();
     cluster[0].kill();
-    until(PATIENCE, async || {
+    until(TEST_TIMEOUT, async || {
         let vote = node.acquire(&name, &token("mine"), ttl(HOUR)).await;
         let error = vote.unwrap_err();
         assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
@@ -158,7 +158,7 @@ async fn error_reply_to_resend_does_not_disable_resending() {
     disconnect_clients(&cluster);
     node.inspect(&resource(&list)).await.unwrap_err();
     disconnect_clients(&cluster);
-    assert!(votes_on(&node, "r").await);
+    assert!(grants_lock_on(&node, "r").await);
 }
 
 #[tokio::test]
@@ -176,7 +176,7 @@ async fn cancelled_acquire_is_not_resent_after_its_release() {
     let vote = timeout(Duration::from_millis(300), acquire).await;
     assert!(vote.is_err(), "{vote:?}");
 
-    let resume = async { cluster.iter().for_each(Server::cont) };
+    let resume = async { cluster.iter().for_each(Server::resume) };
     let (released, ()) = tokio::join!(node.release(&name, &mine), resume);
     released.unwrap();
     // A pending resend would arrive during these round trips to the masters.
@@ -195,7 +195,7 @@ async fn a_master_that_hangs_affects_only_its_own_resources() {
     let lost = name_on(&cluster, 0);
     let kept = name_on(&cluster, 1);
     for name in [&lost, &kept] {
-        until(PATIENCE, || votes_on(&node, name)).await;
+        until(TEST_TIMEOUT, || grants_lock_on(&node, name)).await;
     }
     let before = cluster[0].calls("set").unwrap();
     cluster[0].stop();
@@ -206,9 +206,9 @@ async fn a_master_that_hangs_affects_only_its_own_resources() {
     assert_eq!(late.delivery(), Delivery::Unknown);
     let late = node.release(&name, &mine).await.unwrap_err();
     assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
-    until(RETURN, || votes_on(&node, &kept)).await;
-    cluster[0].cont();
-    until(PATIENCE, async || node.inspect(&name).await.is_ok()).await;
+    until(RECOVERY_TIMEOUT, || grants_lock_on(&node, &kept)).await;
+    cluster[0].resume();
+    until(TEST_TIMEOUT, async || node.inspect(&name).await.is_ok()).await;
     assert!(
         !exists(&cluster[0], &lost),
         "the release was executed before its acquire"
@@ -231,10 +231,10 @@ async fn one_reachable_server_is_enough_to_find_the_cluster() {
         .unwrap();
     cluster[0].kill();
     let node = node(&cluster);
-    until(PATIENCE, || votes_on(&node, &kept)).await;
+    until(TEST_TIMEOUT, || grants_lock_on(&node, &kept)).await;
     cluster[2].stop();
     let node = RedisNode::open(cluster_url(cluster.urls())).unwrap();
-    until(PATIENCE, || votes_on(&node, &kept)).await;
+    until(TEST_TIMEOUT, || grants_lock_on(&node, &kept)).await;
 }
 
 #[tokio::test]
@@ -254,8 +254,11 @@ async fn subscriptions_continue_on_another_server() {
     // A subscriber sets a flag beside the lock, so the lock's own master must be up.
     let name = resource(&name_on(&cluster, (place + 1) % 3));
     cluster[place].kill();
-    assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
-    until(RETURN, || async {
+    assert_eq!(
+        timeout(TEST_TIMEOUT, notifications.next()).await.unwrap(),
+        None
+    );
+    until(RECOVERY_TIMEOUT, || async {
         node.subscribe_to(&name, None).await.is_ok()
     })
     .await;
@@ -264,7 +267,7 @@ async fn subscriptions_continue_on_another_server() {
 #[tokio::test]
 async fn a_server_without_cluster_support_is_rejected() {
     let server = Server::start().unwrap();
-    let node = patient(RedisNode::open(cluster_url([server.url()])).unwrap());
+    let node = with_test_timeouts(RedisNode::open(cluster_url([server.url()])).unwrap());
     let error = node.inspect(&resource("r")).await.unwrap_err();
     assert_eq!(error.delivery(), Delivery::NotSent);
     assert!(
@@ -278,16 +281,16 @@ async fn a_server_without_cluster_support_is_rejected() {
 async fn a_cluster_client_locks_on_all_masters() {
     let cluster = Cluster::start().unwrap();
     let client = ClusterClient::new(cluster.urls()).unwrap();
-    let node = patient(RedisNode::new(client).unwrap());
+    let node = with_test_timeouts(RedisNode::new(client).unwrap());
     for place in 0..cluster.len() {
-        assert!(votes_on(&node, &name_on(&cluster, place)).await);
+        assert!(grants_lock_on(&node, &name_on(&cluster, place)).await);
     }
     let listener = redis::Client::open(cluster[0].url()).unwrap();
     let node = node.subscribe_with(listener).unwrap();
     let name = resource("r");
     let mut notifications = node.subscribe_to(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
-    timeout(PATIENCE, notifications.next())
+    timeout(TEST_TIMEOUT, notifications.next())
         .await
         .unwrap()
         .unwrap();
@@ -297,7 +300,7 @@ async fn a_cluster_client_locks_on_all_masters() {
 async fn the_error_of_a_cluster_client_contains_no_password() {
     let server = Server::start().unwrap();
     let url = format!("redis://:hunter2@127.0.0.1:{}", server.port());
-    let node = patient(RedisNode::new(ClusterClient::new([url]).unwrap()).unwrap());
+    let node = with_test_timeouts(RedisNode::new(ClusterClient::new([url]).unwrap()).unwrap());
     let error = node.check().await.unwrap_err();
     let shown = format!("{error} {error:?} {node:?}");
     assert!(

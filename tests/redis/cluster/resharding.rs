@@ -14,7 +14,7 @@ use redlocks::{
 };
 use redlocks_tests::{
     Adapter,
-    adapter::{PATIENCE, patient},
+    adapter::{TEST_TIMEOUT, with_test_timeouts},
     each_adapter,
     server::Cluster,
 };
@@ -103,7 +103,11 @@ async fn a_lock_and_its_waiter_survive_a_slow_migration(adapter: Adapter) {
 
     assert!(guard.release().await.is_released());
     for waiter in [fenced, plain] {
-        timeout(PATIENCE, waiter).await.unwrap().unwrap().unwrap();
+        timeout(TEST_TIMEOUT, waiter)
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap();
     }
 }
 
@@ -191,7 +195,7 @@ async fn a_redirection_on_the_program_s_fred_client_does_not_change_the_reply_to
     client.init().await.unwrap();
     // `fred` may never answer a command that it has redirected.
     let limit = Duration::from_millis(200);
-    let node = patient(FredNode::new(client.clone()).unwrap());
+    let node = with_test_timeouts(FredNode::new(client.clone()).unwrap());
     let redirected = async || drop(timeout(limit, client.get::<Option<String>, _>("moving")).await);
     assert_held_lock_is_refused(&cluster, &node, redirected).await;
 }

@@ -19,7 +19,7 @@ use redlocks::{
 };
 use redlocks_examples::custom_redis_client::ManagerAdapter;
 use redlocks_tests::{
-    adapter::{PATIENCE, clients::redis_client, cluster_url, patient},
+    adapter::{TEST_TIMEOUT, clients::redis_client, cluster_url, with_test_timeouts},
     server::{Cluster, Server},
     timeouts::{MS, builder, wait_until},
 };
@@ -36,7 +36,7 @@ async fn skipped_reply_on_connection_manager_grants_nothing() {
     let client = redis_client(&server);
     let manager = client.get_connection_manager_with_config(config);
     let manager = manager.await.unwrap();
-    let node = patient(RedisNode::new(manager.clone()).unwrap());
+    let node = with_test_timeouts(RedisNode::new(manager.clone()).unwrap());
     assert_skipped_reply_grants_nothing(&server, node, move |name, args| {
         let mut manager = manager.clone();
         async move { drop(redis::cmd(name).arg(&args).exec_async(&mut manager).await) }
@@ -48,7 +48,7 @@ async fn skipped_reply_on_connection_manager_grants_nothing() {
 async fn skipped_reply_on_custom_adapter_grants_nothing() {
     let server = Server::start().unwrap();
     let connection = custom_adapter(&server).await;
-    let node = patient(Node::new(connection.clone()).unwrap());
+    let node = with_test_timeouts(Node::new(connection.clone()).unwrap());
     assert_skipped_reply_grants_nothing(&server, node, move |name, [first, second]| {
         let connection = connection.clone();
         let command = Command::new(name).arg(first).arg(second);
@@ -71,7 +71,7 @@ async fn resubscribing_cluster_connection_neither_grants_nor_renews() {
     let client = ClusterClient::builder(cluster.urls())
         .use_protocol(ProtocolVersion::RESP3)
         .push_sender(|_| Ok::<(), ()>(()))
-        .connection_timeout(PATIENCE)
+        .connection_timeout(TEST_TIMEOUT)
         .min_retry_wait(1)
         .max_retry_wait(10);
     let client = client.build().unwrap();
@@ -79,7 +79,7 @@ async fn resubscribing_cluster_connection_neither_grants_nor_renews() {
     for channel in ["{shop}:news", "{shop}:alerts"] {
         connection.subscribe(channel).await.unwrap();
     }
-    let node = patient(RedisNode::new(connection.clone()).unwrap());
+    let node = with_test_timeouts(RedisNode::new(connection.clone()).unwrap());
     node.check().await.unwrap();
     let mut application = JoinSet::new();
     for _ in 0..8 {
@@ -164,7 +164,7 @@ async fn python_lock_node_rejects_grant_for_another_lock() {
 #[tokio::test]
 async fn status_of_another_key_does_not_hide_a_job_mark() {
     let server = Server::start().unwrap();
-    let job = |redlock: &Redlock| redlock.once("invoices", "monday", PATIENCE);
+    let job = |redlock: &Redlock| redlock.once("invoices", "monday", TEST_TIMEOUT);
     let other_host = independent_client(&server.url());
     let (_guard, mark) = job(&other_host).acquire().await.unwrap().unwrap();
     mark.set().await.unwrap();
@@ -248,7 +248,7 @@ fn assert_mismatch(result: Result<impl Debug, impl Display>) {
 }
 
 fn independent_client(url: &str) -> Redlock {
-    let node = patient(RedisNode::open(url).unwrap());
+    let node = with_test_timeouts(RedisNode::open(url).unwrap());
     builder().node(node).build().unwrap()
 }
 
@@ -283,7 +283,7 @@ impl Replaying {
             connection: custom_adapter(server).await,
             replies: Arc::default(),
         };
-        (this.clone(), patient(Node::new(this).unwrap()))
+        (this.clone(), with_test_timeouts(Node::new(this).unwrap()))
     }
 
     fn replay_last_reply(&self) {

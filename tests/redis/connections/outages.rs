@@ -69,7 +69,7 @@ async fn cluster_connection() {
 
     cluster[owner].stop();
     redlock.lock("job").try_acquire().await.unwrap_err();
-    cluster[owner].cont();
+    cluster[owner].resume();
     lock_and_release().await;
 
     cluster[owner].kill();

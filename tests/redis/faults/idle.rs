@@ -6,7 +6,7 @@ use futures::future::{join_all, try_join_all};
 use redlock_core::{Guard, LockNode, Redlock, ReleaseOutcome, Renewal};
 use redlocks_tests::{
     Adapter,
-    adapter::PATIENCE,
+    adapter::TEST_TIMEOUT,
     each_adapter,
     server::{Direction, Flow, Proxy, Server},
     timeouts::builder,
@@ -15,7 +15,7 @@ use tokio::time;
 
 use crate::{
     connections::kind::{Kind, Timeouts},
-    support::{HOUR, exists, has_ttl, resource, until, votes},
+    support::{HOUR, exists, grants_lock, has_ttl, resource, until},
 };
 
 each_adapter!(a_silent_connection_costs_no_try);
@@ -50,7 +50,7 @@ async fn a_connection_to_a_former_master_costs_no_try(adapter: Adapter) {
         let proxy = Proxy::start(&old).unwrap();
         let failover = || {
             old.make_read_only().unwrap();
-            proxy.lead_to(&new);
+            proxy.redirect_to(&new);
         };
         assert_try_succeeds(adapter.open(&with_login(&proxy)), failover).await;
     }
@@ -61,7 +61,7 @@ async fn a_thousand_requests_share_one_check_and_keep_the_connection(adapter: Ad
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = adapter.open(&proxy.url());
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     proxy.refuse();
     let before = server.calls("del").unwrap();
     let traffic = proxy.traffic();
@@ -84,7 +84,7 @@ async fn an_idle_connection_survives_a_new_password_even_if_its_check_is_slow(ad
         let change = || {
             let command = ["ACL", "SETUSER", "app", "resetpass", ">new"];
             server.cmd::<()>(&command).unwrap();
-            proxy.when_request_has("*", Direction::Replies, flow);
+            proxy.on_request_containing("*", Direction::Replies, flow);
         };
         assert_try_succeeds(adapter.open(&with_login(&proxy)), change).await;
     }
@@ -95,21 +95,21 @@ async fn a_stall_during_the_check_does_not_end_the_connection(adapter: Adapter) 
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = adapter.open(&proxy.url());
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     let connections = server.connections().unwrap();
     // The second connection never gets an answer.
     let hanging = Server::start().unwrap();
     hanging.stop();
-    proxy.lead_to(&hanging);
+    proxy.redirect_to(&hanging);
     stay_idle().await;
     server.stop();
     let resume = async {
-        until(PATIENCE, async || proxy.traffic().connections == 2).await;
-        server.cont();
+        until(TEST_TIMEOUT, async || proxy.traffic().connections == 2).await;
+        server.resume();
     };
     let (connected, ()) = tokio::join!(node.connect().unwrap(), resume);
     connected.unwrap();
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     assert_eq!(server.connections().unwrap(), connections);
 }
 
@@ -120,7 +120,7 @@ async fn an_extension_and_a_release_do_not_wait_for_a_slow_check(adapter: Adapte
     let guard = hold(adapter.open(&proxy.url())).await;
     // No reply arrives until the server has executed the request.
     let answer_when = async |is_executed: fn(&Server) -> bool| {
-        until(PATIENCE / 2, async || is_executed(&server)).await;
+        until(TEST_TIMEOUT / 2, async || is_executed(&server)).await;
         proxy.set(Direction::Replies, Flow::Pass);
     };
     stay_idle().await;
@@ -161,7 +161,7 @@ async fn after_a_failover_the_new_master_decides_the_outcome_of_a_release(adapte
                 .unwrap();
         }
         old.make_read_only().unwrap();
-        proxy.lead_to(&new);
+        proxy.redirect_to(&new);
         stay_idle().await;
         assert_eq!(guard.release().await.outcome(), expected);
     }
@@ -172,7 +172,7 @@ async fn a_release_that_was_executed_twice_reports_no_loss(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let guard = hold(adapter.open(&proxy.url())).await;
-    proxy.when_request_has("*", Direction::Replies, Flow::Lose);
+    proxy.on_request_containing("*", Direction::Replies, Flow::Drop);
     stay_idle().await;
     assert_eq!(guard.release().await.outcome(), ReleaseOutcome::Unknown);
     assert!(!exists(&server, "job"));
@@ -222,7 +222,7 @@ async fn stay_idle() {
 
 /// Acts like a NAT that has forgotten the connection. Each command begins with `*`.
 fn reset_at_next_use(proxy: &Proxy) {
-    proxy.when_request_has("*", Direction::Requests, Flow::CutAfter(0));
+    proxy.on_request_containing("*", Direction::Requests, Flow::CutAfter(0));
 }
 
 fn server_with_user(rules: &[&str]) -> Server {

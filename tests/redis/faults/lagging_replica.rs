@@ -3,7 +3,7 @@
 use redlock_core::{Fence, Redlock};
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
+    adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::{Cluster, Options, Sentinel, Server},
 };
@@ -39,7 +39,10 @@ async fn tokens_grow_after_a_failover_in_a_cluster(adapter: Adapter) {
     cluster[0].kill();
     let take_over = ["CLUSTER", "FAILOVER", "TAKEOVER"];
     replica.cmd::<()>(&take_over).unwrap();
-    until(PATIENCE, async || replica.cmd::<()>(&["DEL", "r"]).is_ok()).await;
+    until(TEST_TIMEOUT, async || {
+        replica.cmd::<()>(&["DEL", "r"]).is_ok()
+    })
+    .await;
 
     let next = take_turn(adapter.cluster([replica.url()])).await;
     assert!(next > last, "{next} follows {last}");
@@ -49,7 +52,7 @@ async fn tokens_grow_after_a_failover_in_a_cluster(adapter: Adapter) {
 async fn lock_while_lagging(node: AnyNode, replica: &Server) -> Fence {
     take_turn(node.clone()).await;
     let has_counter = async || replica.keys().unwrap() == ["redlocks:fence:{r}"];
-    until(PATIENCE, has_counter).await;
+    until(TEST_TIMEOUT, has_counter).await;
     // With a wrong password, the replica cannot connect to its master again.
     let wrong_password = ["CONFIG", "SET", "masterauth", "wrong"];
     replica.cmd::<()>(&wrong_password).unwrap();
@@ -60,8 +63,8 @@ async fn lock_while_lagging(node: AnyNode, replica: &Server) -> Fence {
 
 /// Uses a new client, which knows no earlier token.
 async fn take_turn(node: AnyNode) -> Fence {
-    let builder = Redlock::builder().node(node).node_timeout(PATIENCE);
-    let redlock = builder.ttl(10 * PATIENCE).build().unwrap();
+    let builder = Redlock::builder().node(node).node_timeout(TEST_TIMEOUT);
+    let redlock = builder.ttl(10 * TEST_TIMEOUT).build().unwrap();
     let guard = redlock.lock("r").fenced().await.unwrap();
     let fence = guard.fence();
     assert!(guard.release().await.is_released());

@@ -12,13 +12,14 @@ use redlock_core::{Delivery, FailureKind, LockNode, NodeError, Vote};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
+    adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::{Options, Server},
 };
 
 use crate::support::{
-    HOUR, RETURN, exists, has_ttl, load_quickly, resource, start_loading, token, ttl, until, votes,
+    HOUR, RECOVERY_TIMEOUT, exists, grants_lock, has_ttl, load_quickly, resource, start_loading,
+    token, ttl, until,
 };
 
 async fn acquire(node: &AnyNode) -> Result<Vote, NodeError> {
@@ -150,7 +151,7 @@ async fn a_server_that_becomes_a_replica_is_rejected(adapter: Adapter) {
         );
     }
     server.promote().unwrap();
-    until(RETURN, || async { acquire(&node).await.is_ok() }).await;
+    until(RECOVERY_TIMEOUT, || async { acquire(&node).await.is_ok() }).await;
 }
 
 each_adapter!(requests_to_a_replica_fail_without_permission_for_info);
@@ -218,9 +219,9 @@ async fn a_server_that_cannot_save_rejects_requests(adapter: Adapter) {
     server
         .cmd::<()>(&["CONFIG", "SET", "save", "3600 1"])
         .unwrap();
-    fs::remove_dir_all(server.folder()).unwrap();
+    fs::remove_dir_all(server.dir()).unwrap();
     server.cmd::<()>(&["BGSAVE"]).unwrap();
-    until(PATIENCE, || async {
+    until(TEST_TIMEOUT, || async {
         let info: String = server.cmd(&["INFO", "persistence"]).unwrap();
         info.contains("rdb_last_bgsave_status:err")
     })
@@ -237,7 +238,7 @@ each_adapter!(
 async fn a_busy_server_rejects_requests(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     server
         .cmd::<()>(&["CONFIG", "SET", "lua-time-limit", "10"])
         .unwrap();
@@ -249,7 +250,7 @@ async fn a_busy_server_rejects_requests(adapter: Adapter) {
         });
         tokio::task::block_in_place(|| {
             tokio::runtime::Handle::current().block_on(async {
-                until(PATIENCE, || async {
+                until(TEST_TIMEOUT, || async {
                     let name = resource(&format!("{:?}", std::time::Instant::now()));
                     node.acquire(&name, &token("mine"), ttl(HOUR))
                         .await
@@ -303,7 +304,7 @@ async fn a_server_that_was_busy_is_checked_before_it_votes(adapter: Adapter) {
         assert!(error.to_string().contains("BUSY"), "{error}");
         assert!(identity.is_none());
     });
-    until(PATIENCE, || async {
+    until(TEST_TIMEOUT, || async {
         let error = acquire(&node).await.unwrap_err();
         assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
         error.to_string().contains("may evict held locks")
@@ -319,7 +320,7 @@ async fn a_server_that_is_loading_its_data_rejects_requests(adapter: Adapter) {
     fails_with(&node, "LOADING", (FailureKind::Rejected, Delivery::NotSent)).await;
     assert!(node.info().server_id().is_none());
     load_quickly(&server);
-    until(PATIENCE, || async { acquire(&node).await.is_ok() }).await;
+    until(TEST_TIMEOUT, || async { acquire(&node).await.is_ok() }).await;
     assert!(node.info().server_id().is_some());
 }
 
@@ -336,7 +337,7 @@ fn listener(serve: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
 }
 
 async fn fails(adapter: Adapter, address: SocketAddr, kind: FailureKind) {
-    fails_within(adapter, PATIENCE, address, kind).await;
+    fails_within(adapter, TEST_TIMEOUT, address, kind).await;
 }
 
 async fn fails_within(adapter: Adapter, limit: Duration, address: SocketAddr, kind: FailureKind) {

@@ -9,18 +9,18 @@ use redlocks_tests::{
     Adapter,
     adapter::AnyNode,
     each_adapter,
-    server::{Answer, FakeServer, Server},
+    server::{FakeReply, FakeServer, Server},
 };
 
-use crate::support::{HOUR, resource, token, ttl, votes};
+use crate::support::{HOUR, grants_lock, resource, token, ttl};
 
-const NIL: Answer = Answer::Bytes(b"$-1\r\n");
+const NIL: FakeReply = FakeReply::Bytes(b"$-1\r\n");
 
 /// A fake server, and a node that has finished its handshake with it.
 async fn connect(adapter: Adapter, server: &Server) -> (FakeServer, AnyNode) {
     let fake = FakeServer::start(server).unwrap();
     let node = adapter.open(&fake.url());
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     (fake, node)
 }
 
@@ -33,7 +33,7 @@ each_adapter!(a_key_that_expires_right_after_a_refusal_has_no_time_left);
 async fn a_key_that_expires_right_after_a_refusal_has_no_time_left(adapter: Adapter) {
     let server = Server::start().unwrap();
     let (fake, node) = connect(adapter, &server).await;
-    fake.answer("SET", NIL);
+    fake.set_reply("SET", NIL);
     assert_eq!(
         acquire(&node).await.unwrap(),
         Vote::held_by_another(Some(Duration::ZERO))
@@ -45,13 +45,13 @@ each_adapter!(an_acquire_has_an_unknown_outcome_if_the_holder_cannot_be_read);
 async fn an_acquire_has_an_unknown_outcome_if_the_holder_cannot_be_read(adapter: Adapter) {
     let server = Server::start().unwrap();
     let (fake, node) = connect(adapter, &server).await;
-    fake.answer("SET", NIL);
-    fake.answer("EVALSHA", Answer::Bytes(b"-WRONGTYPE not a string\r\n"));
+    fake.set_reply("SET", NIL);
+    fake.set_reply("EVALSHA", FakeReply::Bytes(b"-WRONGTYPE not a string\r\n"));
     assert_eq!(
         acquire(&node).await.unwrap_err().delivery(),
         Delivery::Refused
     );
-    fake.answer("EVALSHA", Answer::Bytes(b"-NOPERM no permission\r\n"));
+    fake.set_reply("EVALSHA", FakeReply::Bytes(b"-NOPERM no permission\r\n"));
     assert_eq!(
         acquire(&node).await.unwrap_err().delivery(),
         Delivery::Unknown
@@ -64,7 +64,10 @@ async fn a_script_that_is_still_missing_after_it_was_sent_is_an_error(adapter: A
     let (fake, node) = connect(adapter, &server).await;
     server.flush_scripts().unwrap();
     let before = server.calls("evalsha").unwrap();
-    fake.answer("EVAL", Answer::Bytes(b"-NOSCRIPT no matching script\r\n"));
+    fake.set_reply(
+        "EVAL",
+        FakeReply::Bytes(b"-NOSCRIPT no matching script\r\n"),
+    );
     let error = node
         .release(&resource("r"), &token("mine"))
         .await
@@ -78,7 +81,7 @@ async fn a_reply_of_the_wrong_type_is_a_protocol_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     for reply in [":1\r\n", "$3\r\nyes\r\n", "*1\r\n:1\r\n"] {
         let (fake, node) = connect(adapter, &server).await;
-        fake.answer("SET", Answer::Bytes(reply.as_bytes()));
+        fake.set_reply("SET", FakeReply::Bytes(reply.as_bytes()));
         let error = acquire(&node).await.unwrap_err();
         assert_eq!(
             (error.kind(), error.delivery()),
@@ -98,7 +101,7 @@ async fn an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error(adapter: Ad
         "*2\r\n$11\r\nQUARANTINED\r\n:0\r\n",
     ] {
         let (fake, node) = connect(adapter, &server).await;
-        fake.answer("EVALSHA", Answer::ScriptResult(reply.as_bytes()));
+        fake.set_reply("EVALSHA", FakeReply::ScriptResult(reply.as_bytes()));
         let vote = node
             .acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
             .await;
@@ -120,7 +123,7 @@ async fn a_written_grant_needs_the_disks_of_the_master_and_of_enough_replicas(ad
         ("*2\r\n:0\r\n:2\r\n", Err(Delivery::Unknown)),
         ("*2\r\n:1\r\n:1\r\n", Err(Delivery::Unknown)),
     ] {
-        fake.answer("WAITAOF", Answer::Bytes(reply.as_bytes()));
+        fake.set_reply("WAITAOF", FakeReply::Bytes(reply.as_bytes()));
         assert_eq!(
             acquire(&node).await.map_err(|error| error.delivery()),
             expected,

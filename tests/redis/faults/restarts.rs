@@ -14,20 +14,22 @@ use std::{
 use futures::future::join_all;
 use redlock_core::{Delivery, FailureKind, LockNode};
 use redlock_testkit::NodeExt;
-use redlocks_tests::{Adapter, adapter::PATIENCE, each_adapter, server::Server};
+use redlocks_tests::{Adapter, adapter::TEST_TIMEOUT, each_adapter, server::Server};
 
-use crate::support::{HOUR, RETURN, resource, restart_costs_no_vote, token, ttl, until, votes};
+use crate::support::{
+    HOUR, RECOVERY_TIMEOUT, assert_grants_after_restart, grants_lock, resource, token, ttl, until,
+};
 
 each_adapter!(a_restarted_server_votes_with_a_new_identity);
 async fn a_restarted_server_votes_with_a_new_identity(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     let node = adapter.node(&server);
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     let before = node.info().server_id();
     server.kill();
-    until(RETURN, || async { !votes(&node).await }).await;
+    until(RECOVERY_TIMEOUT, || async { !grants_lock(&node).await }).await;
     server.restart().unwrap();
-    until(RETURN, || votes(&node)).await;
+    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     assert!(node.info().server_id().is_some());
     assert_ne!(node.info().server_id(), before);
 }
@@ -41,11 +43,11 @@ async fn after_a_closed_connection_the_node_votes_again(adapter: Adapter) {
 /// Closes the connections of a node repeatedly. The node votes again each time.
 async fn close_connections_repeatedly(node: &dyn LockNode, server: &Server) {
     for _ in 0..20 {
-        assert!(votes(node).await);
+        assert!(grants_lock(node).await);
         server
             .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
             .unwrap();
-        until(RETURN, || votes(node)).await;
+        until(RECOVERY_TIMEOUT, || grants_lock(node)).await;
     }
 }
 
@@ -53,8 +55,8 @@ each_adapter!(a_restart_between_two_requests_costs_no_vote);
 async fn a_restart_between_two_requests_costs_no_vote(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    assert!(votes(&node).await);
-    restart_costs_no_vote(&node, server).await;
+    assert!(grants_lock(&node).await);
+    assert_grants_after_restart(&node, server).await;
 }
 
 each_adapter!(
@@ -65,7 +67,7 @@ each_adapter!(
 async fn unanswered_requests_fail_at_once_when_the_server_dies(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     server.stop();
     death_ends_a_request(&node, server).await;
 }
@@ -84,11 +86,11 @@ async fn connection_attempts_to_a_dead_server_are_limited(adapter: Adapter) {
     });
     let start = std::time::Instant::now();
     while start.elapsed() < Duration::from_millis(350) {
-        let asked = (0..100).map(|_| votes(&node));
+        let asked = (0..100).map(|_| grants_lock(&node));
         assert!(join_all(asked).await.into_iter().all(|granted| !granted));
         tokio::task::yield_now().await;
     }
-    until(PATIENCE, async || attempts.load(Ordering::Relaxed) > 0).await;
+    until(TEST_TIMEOUT, async || attempts.load(Ordering::Relaxed) > 0).await;
     // One attempt at the start, and one after each pause of 100 ms.
     let pauses = start.elapsed().as_millis() / 100;
     let attempts = attempts.load(Ordering::Relaxed) as u128;

@@ -10,15 +10,15 @@ use redlock_core::{Delivery, FailureKind, Notification, Vote};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
+    adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::Server,
 };
 
 use crate::support::{
-    HOUR, RETURN, load_quickly,
-    notifications::{acquire_and_release, next, notification_of, subscribe},
-    resource, start_loading, subscribe_with_retries, token, ttl, until, votes,
+    HOUR, RECOVERY_TIMEOUT, grants_lock, load_quickly,
+    notifications::{acquire_and_release, next, release_notification, subscribe},
+    resource, start_loading, subscribe_with_retries, token, ttl, until,
 };
 
 each_adapter!(resp3 subscriptions_end_when_the_server_dies);
@@ -36,11 +36,14 @@ async fn subscriptions_end_when_the_server_dies(adapter: Adapter) {
     let error = subscribe(&node, "a").await.err().unwrap();
     assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
     server.restart().unwrap();
-    until(RETURN, || async { subscribe(&node, "a").await.is_ok() }).await;
+    until(RECOVERY_TIMEOUT, || async {
+        subscribe(&node, "a").await.is_ok()
+    })
+    .await;
     let mut notifications = subscribe(&node, "a").await.unwrap();
-    until(RETURN, || votes(&node)).await;
+    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     acquire_and_release(&node, "a").await;
-    assert_eq!(next(&mut notifications).await, notification_of("a"));
+    assert_eq!(next(&mut notifications).await, release_notification("a"));
 }
 
 each_adapter!(resp3 a_closed_connection_ends_only_its_subscriptions);
@@ -70,7 +73,7 @@ async fn subscriptions_to_a_server_that_hangs_time_out(adapter: Adapter) {
     let error = subscribe(&node, "s").await.err().unwrap();
     assert_eq!(error.kind(), FailureKind::TimedOut, "{error}");
     assert_eq!(next(&mut notifications).await, None);
-    server.cont();
+    server.resume();
     drop(subscribe_with_retries(&node, "r").await);
 }
 
@@ -116,10 +119,10 @@ async fn a_busy_server_rejects_subscriptions_for_now(adapter: Adapter) {
             .cmd::<()>(&["PING"])
             .is_err_and(|error| error.to_string().contains("BUSY"))
     };
-    until(PATIENCE, async || is_busy()).await;
+    until(TEST_TIMEOUT, async || is_busy()).await;
     cannot_subscribe_for_now(&node).await;
     server.cmd::<()>(&["SCRIPT", "KILL"]).unwrap();
-    until(PATIENCE, async || subscribe(&node, "r").await.is_ok()).await;
+    until(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
 }
 
 each_adapter!(resp3 a_server_with_too_many_clients_rejects_subscriptions_for_now);
@@ -137,7 +140,7 @@ async fn a_server_with_too_many_clients_rejects_subscriptions_for_now(adapter: A
     limit_clients(1);
     cannot_subscribe_for_now(&node).await;
     limit_clients(100);
-    until(PATIENCE, async || subscribe(&node, "r").await.is_ok()).await;
+    until(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
 }
 
 each_adapter!(resp3 subscribing_while_the_server_is_loading_causes_no_permanent_error);
@@ -150,7 +153,7 @@ async fn subscribing_while_the_server_is_loading_causes_no_permanent_error(adapt
         assert!(!error.kind().is_permanent(), "{error}");
     }
     load_quickly(&server);
-    until(PATIENCE, async || subscribe(&node, "r").await.is_ok()).await;
+    until(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
 }
 
 each_adapter!(resp3 subscribing_to_a_stopped_server_is_an_error);
@@ -174,5 +177,5 @@ async fn subscriptions_end_when_the_server_hangs(adapter: Adapter) {
     let mut notifications = subscribe_with_retries(&node, "r").await;
     server.stop();
     assert_eq!(next(&mut notifications).await, None);
-    server.cont();
+    server.resume();
 }

@@ -9,13 +9,13 @@ use redlock_core::{Delivery, FailureKind, LockNode};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter,
-    adapter::PATIENCE,
+    adapter::TEST_TIMEOUT,
     each_adapter,
     server::{Options, Proxy, Server},
 };
 use tokio::runtime::Builder;
 
-use crate::support::{HOUR, RETURN, exists, resource, token, ttl, until, votes};
+use crate::support::{HOUR, RECOVERY_TIMEOUT, exists, grants_lock, resource, token, ttl, until};
 
 const SHORT: Duration = Duration::from_millis(100);
 
@@ -32,8 +32,11 @@ async fn a_connection_that_the_server_closes_while_idle_costs_no_request(adapter
     for server in servers(&Options::new().args(["--timeout", "1"])) {
         let node = adapter.node(&server);
         for _ in 0..3 {
-            assert!(votes(&node).await, "{}", server.url());
-            until(PATIENCE, async || server.connections().unwrap().is_empty()).await;
+            assert!(grants_lock(&node).await, "{}", server.url());
+            until(TEST_TIMEOUT, async || {
+                server.connections().unwrap().is_empty()
+            })
+            .await;
         }
     }
 }
@@ -44,13 +47,13 @@ fn a_connection_that_ends_while_the_runtime_is_not_running_costs_no_request(adap
     for server in servers(&Options::new()) {
         let node = adapter.node(&server);
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        assert!(runtime.block_on(votes(&node)));
+        assert!(runtime.block_on(grants_lock(&node)));
         // Connections are checked after a tenth of a second without requests.
         thread::sleep(2 * SHORT);
         server
             .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
             .unwrap();
-        assert!(runtime.block_on(votes(&node)), "{}", server.url());
+        assert!(runtime.block_on(grants_lock(&node)), "{}", server.url());
     }
 }
 
@@ -59,10 +62,10 @@ async fn a_dead_connection_is_replaced_if_new_ones_work(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = adapter.open(&proxy.url()).response_timeout(SHORT);
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     proxy.freeze();
     let start = Instant::now();
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     // The node must not reconnect too soon, or a new command could overtake one on the old
     // connection.
     assert!(
@@ -71,7 +74,10 @@ async fn a_dead_connection_is_replaced_if_new_ones_work(adapter: Adapter) {
         start.elapsed()
     );
     proxy.deliver();
-    until(PATIENCE, async || server.connections().unwrap().len() == 1).await;
+    until(TEST_TIMEOUT, async || {
+        server.connections().unwrap().len() == 1
+    })
+    .await;
 }
 
 each_adapter!(requests_to_a_silent_server_fail_at_once);
@@ -81,17 +87,17 @@ async fn requests_to_a_silent_server_fail_at_once(adapter: Adapter) {
         .node(&server)
         .response_timeout(SHORT)
         .connect_timeout(SHORT);
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     server.stop();
     let name = resource("r");
     let mine = token("mine");
-    until(PATIENCE, async || {
+    until(TEST_TIMEOUT, async || {
         let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
         (error.kind(), error.delivery()) == (FailureKind::Unreachable, Delivery::NotSent)
     })
     .await;
-    server.cont();
-    until(RETURN, || votes(&node)).await;
+    server.resume();
+    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
 }
 
 each_adapter!(after_a_hang_requests_are_executed_once_and_in_order);
@@ -100,7 +106,7 @@ async fn after_a_hang_requests_are_executed_once_and_in_order(adapter: Adapter) 
     let node = adapter
         .node(&server)
         .response_timeout(Duration::from_millis(100));
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     let connection = server.connections().unwrap();
     let scripts = server.calls("evalsha").unwrap();
     let name = resource("r");
@@ -117,9 +123,9 @@ async fn after_a_hang_requests_are_executed_once_and_in_order(adapter: Adapter) 
     // The release times out too, but is executed after the acquire.
     let late = node.release(&name, &mine).await.unwrap_err();
     assert_eq!(late.kind(), FailureKind::TimedOut);
-    server.cont();
+    server.resume();
 
-    until(RETURN, || votes(&node)).await;
+    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     assert!(
         !exists(&server, "r"),
         "the release was executed before its acquire"
@@ -146,15 +152,15 @@ async fn a_connection_survives_when_the_server_hangs_for_seconds(adapter: Adapte
     let node = adapter
         .node(&server)
         .response_timeout(Duration::from_millis(100));
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     let connections = server.connections().unwrap();
     server.stop();
     let is_silent =
         async || node.inspect(&resource("r")).await.unwrap_err().kind() == FailureKind::Unreachable;
-    until(PATIENCE, is_silent).await;
-    server.cont();
-    until(RETURN, || votes(&node)).await;
-    until(PATIENCE, async || {
+    until(TEST_TIMEOUT, is_silent).await;
+    server.resume();
+    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+    until(TEST_TIMEOUT, async || {
         server.connections().unwrap() == connections
     })
     .await;

@@ -8,12 +8,12 @@ use std::{
 use redlock_core::{LockNode, Observer, Redlock, RestartPolicy, Ttl, Warning};
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
+    adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::{Options, Server},
 };
 
-use crate::support::{HOUR, load_quickly, start_loading, ttl, until, votes};
+use crate::support::{HOUR, grants_lock, load_quickly, start_loading, ttl, until};
 
 /// Records the warnings about servers that forget locks.
 #[derive(Debug, Default)]
@@ -49,9 +49,11 @@ async fn lock(redlock: &Redlock) {
 
 /// Acquires and releases with a TTL that may be too short for a busy machine.
 async fn lock_with_retries(redlock: &Redlock) {
-    until(PATIENCE, async || match redlock.lock("r").fenced().await {
-        Ok(guard) => guard.release().await.is_released(),
-        Err(_) => false,
+    until(TEST_TIMEOUT, async || {
+        match redlock.lock("r").fenced().await {
+            Ok(guard) => guard.release().await.is_released(),
+            Err(_) => false,
+        }
     })
     .await;
 }
@@ -79,7 +81,7 @@ async fn each_observer_is_warned_once_of_a_new_volatile_server(adapter: Adapter)
     lock(&second).await;
     assert_eq!(second_log.warnings().len(), 1);
     server.restart().unwrap();
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     lock(&first).await;
     assert_eq!(first_log.warnings().len(), 1);
 }
@@ -89,15 +91,15 @@ async fn a_volatile_server_causes_a_warning_after_its_restart(adapter: Adapter) 
     let mut server = Server::start().unwrap();
     let node = adapter.node(&server);
     let (redlock, log) = redlock(&node, ttl(2_000));
-    assert!(votes(&node).await);
-    until(PATIENCE, || async {
+    assert!(grants_lock(&node).await);
+    until(TEST_TIMEOUT, || async {
         node.info().volatile_uptime().unwrap() > Duration::from_secs(2)
     })
     .await;
     lock_with_retries(&redlock).await;
     assert_eq!(log.warnings(), Vec::<String>::new());
     server.restart().unwrap();
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     lock_with_retries(&redlock).await;
     // On a busy machine, the restart may no longer be recent.
     if node.info().volatile_uptime().unwrap() < Duration::from_secs(2) {
@@ -124,7 +126,7 @@ async fn persistent_and_quarantined_servers_cause_no_warning(adapter: Adapter) {
     assert_eq!(cautious.info().volatile_uptime(), None);
     for node in [
         adapter.node(&persistent),
-        adapter.open(&silent.url_of("poor").unwrap()),
+        adapter.open(&silent.url_for("poor").unwrap()),
     ] {
         let (redlock, log) = redlock(&node, ttl(60_000));
         lock(&redlock).await;
@@ -137,7 +139,7 @@ async fn persistent_and_quarantined_servers_cause_no_warning(adapter: Adapter) {
     let (redlock, log) = redlock(&node, ttl(60_000));
     lock(&redlock).await;
     persistent.restart().unwrap();
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     lock(&redlock).await;
     assert_eq!(log.warnings(), Vec::<String>::new());
 }
@@ -153,7 +155,7 @@ async fn a_server_that_is_loading_its_file_causes_no_warning(adapter: Adapter) {
         assert_eq!(node.info().volatile_uptime(), None);
     }
     load_quickly(&server);
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     lock(&redlock).await;
     assert_eq!(
         (node.info().volatile_uptime(), log.warnings()),

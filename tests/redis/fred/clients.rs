@@ -8,7 +8,7 @@ use fred::{
 };
 use redlocks::{Redlock, fred::FredNode};
 use redlocks_tests::{
-    adapter::{clients::fred_config, patient},
+    adapter::{clients::fred_config, with_test_timeouts},
     server::{Options, Server},
     timeouts::builder,
 };
@@ -120,5 +120,5 @@ async fn write_continuously(client: Client) {
 }
 
 fn redlock(node: FredNode) -> Redlock {
-    builder().node(patient(node)).build().unwrap()
+    builder().node(with_test_timeouts(node)).build().unwrap()
 }

@@ -8,7 +8,7 @@ use redlocks::{
     adapter::{ClientError, Command, Connection, FromUrl, NodeUrl, Opened},
     fred::FredConnection,
 };
-use redlocks_tests::{adapter::PATIENCE, server::Server};
+use redlocks_tests::{adapter::TEST_TIMEOUT, server::Server};
 
 use crate::support::{exists, until};
 
@@ -32,9 +32,9 @@ async fn the_error_of_another_command_is_not_taken_for_a_refusal() {
         assert!(futures::poll!(&mut replies).is_pending());
         tokio::task::yield_now().await;
     }
-    server.cont();
+    server.resume();
     let error = replies.await.1.unwrap_err();
-    until(PATIENCE, async || exists(&server, "r")).await;
+    until(TEST_TIMEOUT, async || exists(&server, "r")).await;
     assert!(
         matches!(
             error,
@@ -73,5 +73,5 @@ async fn a_command_after_the_end_of_the_connection_fails() {
 
 async fn connect(server: &Server) -> Opened<FredConnection> {
     let connector = FredConnection::connector(&NodeUrl::parse(&server.url()).unwrap()).unwrap();
-    connector.connect(PATIENCE).await.unwrap()
+    connector.connect(TEST_TIMEOUT).await.unwrap()
 }

@@ -4,12 +4,12 @@ use fred::types::{RespVersion, config::Config};
 use redlock_core::LockNode;
 use redlocks::fred::FredNode;
 use redlocks_tests::{
-    adapter::{clients::fred_config, patient},
+    adapter::{clients::fred_config, with_test_timeouts},
     server::Server,
 };
 
 use super::node;
-use crate::support::notifications::{acquire_and_release, next, notification_of, subscribe};
+use crate::support::notifications::{acquire_and_release, next, release_notification, subscribe};
 
 #[tokio::test]
 async fn a_node_with_resp3_and_one_with_resp2_notify_each_other() {
@@ -18,12 +18,12 @@ async fn a_node_with_resp3_and_one_with_resp2_notify_each_other() {
         version: RespVersion::RESP3,
         ..fred_config(&server)
     };
-    let resp3 = patient(FredNode::new(config).unwrap());
+    let resp3 = with_test_timeouts(FredNode::new(config).unwrap());
     let resp2 = node(&server);
     for (name, sender, receiver) in [("a", &resp2, &resp3), ("b", &resp3, &resp2)] {
         let mut notifications = subscribe(receiver, name).await.unwrap();
         acquire_and_release(sender, name).await;
-        assert_eq!(next(&mut notifications).await, notification_of(name));
+        assert_eq!(next(&mut notifications).await, release_notification(name));
     }
     assert_eq!(
         resp3.info().server_id().unwrap(),

@@ -10,7 +10,7 @@ mod tls;
 mod urls;
 
 use redlocks::fred::FredNode;
-use redlocks_tests::{adapter::patient, server::Server};
+use redlocks_tests::{adapter::with_test_timeouts, server::Server};
 
 fn node(server: &Server) -> FredNode {
     open(&server.url())
@@ -18,5 +18,5 @@ fn node(server: &Server) -> FredNode {
 
 /// A node with timeouts that are long enough for a busy machine.
 fn open(url: &str) -> FredNode {
-    patient(FredNode::open(url).unwrap())
+    with_test_timeouts(FredNode::open(url).unwrap())
 }

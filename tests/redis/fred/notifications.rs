@@ -7,16 +7,16 @@ use redlock_core::{FailureKind, Vote};
 use redlock_testkit::NodeExt;
 use redlocks::fred::FredNode;
 use redlocks_tests::{
-    adapter::PATIENCE,
+    adapter::TEST_TIMEOUT,
     server::{Proxy, Server},
 };
 use tokio::runtime::Handle;
 
 use super::{node, open, simulated_server};
 use crate::support::{
-    HOUR,
+    HOUR, grants_lock,
     notifications::{Notifications, next, subscribe},
-    poll_and_drop, resource, subscribe_with_retries, token, ttl, until, votes,
+    poll_and_drop, resource, subscribe_with_retries, token, ttl, until,
 };
 
 /// Acquires and releases a lock, and waits for the notification.
@@ -71,7 +71,7 @@ async fn a_rejected_subscription_does_not_affect_others() {
         // One connection for commands, and one for notifications.
         assert_eq!(server.connections().unwrap().len(), 2);
         drop((node, notifications));
-        until(PATIENCE, || async {
+        until(TEST_TIMEOUT, || async {
             server.connections().unwrap().is_empty()
         })
         .await;
@@ -183,7 +183,7 @@ async fn late_answers_are_assigned_to_the_right_commands() {
 
 #[tokio::test]
 async fn a_missing_answer_ends_the_connection() {
-    let address = simulated_server::refusing("forbidden", 2 * PATIENCE);
+    let address = simulated_server::refusing("forbidden", 2 * TEST_TIMEOUT);
     let node = FredNode::open(format!("redis://{address}")).unwrap();
     let mut notifications = subscribe_with_retries(&node, "allowed").await;
     let error = subscribe(&node, "forbidden").await.err().unwrap();
@@ -221,7 +221,7 @@ async fn subscriptions_without_messages_stay_open() {
     let mut all = join_all(nodes.iter().map(|node| subscribe(node, "allowed"))).await;
     let before = server.calls("ping").unwrap();
     // The nodes check their connections regularly.
-    until(PATIENCE, || async {
+    until(TEST_TIMEOUT, || async {
         server.calls("ping").unwrap() > before + 3
     })
     .await;
@@ -235,20 +235,20 @@ async fn subscriptions_end_when_the_node_connects_to_another_server() {
     let servers = [Server::start().unwrap(), Server::start().unwrap()];
     let proxy = Proxy::start(&servers[0]).unwrap();
     let node = open(&proxy.url());
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     let mut notifications = subscribe(&node, "r").await.unwrap();
     // A new connection to the same server does not end subscriptions.
     servers[0]
         .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
         .unwrap();
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     expect_notification(&node, "r", &mut notifications).await;
 
-    proxy.lead_to(&servers[1]);
+    proxy.redirect_to(&servers[1]);
     servers[0]
         .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
         .unwrap();
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     assert_eq!(next(&mut notifications).await, None);
     let mut notifications = subscribe(&node, "r").await.unwrap();
     expect_notification(&node, "r", &mut notifications).await;
@@ -265,8 +265,8 @@ async fn without_subscriptions_no_task_and_no_connection_is_left() {
     for polls in [0, 1, 2, 3, 10] {
         // Cancel the subscription before, during and after connecting.
         poll_and_drop(subscribe(&node, "r"), polls).await;
-        until(PATIENCE, || async { tasks() <= for_commands }).await;
-        until(PATIENCE, || async {
+        until(TEST_TIMEOUT, || async { tasks() <= for_commands }).await;
+        until(TEST_TIMEOUT, || async {
             server.connections().unwrap().len() == 1
         })
         .await;
@@ -276,8 +276,8 @@ async fn without_subscriptions_no_task_and_no_connection_is_left() {
     drop(node);
     expect_notification(&super::node(&server), "r", &mut notifications).await;
     drop(notifications);
-    until(PATIENCE, || async { tasks() == 0 }).await;
-    until(PATIENCE, || async {
+    until(TEST_TIMEOUT, || async { tasks() == 0 }).await;
+    until(TEST_TIMEOUT, || async {
         server.connections().unwrap().is_empty()
     })
     .await;

@@ -4,7 +4,7 @@ use fred::types::config::{Config, ServerConfig};
 use redlock_core::{Delivery, FailureKind, LockNode};
 use redlocks::fred::FredNode;
 use redlocks_tests::{
-    adapter::{clients::fred_config, patient},
+    adapter::{clients::fred_config, with_test_timeouts},
     server::{Options, Server},
 };
 
@@ -34,7 +34,7 @@ async fn the_name_of_the_server_is_verified() {
         ..fred_config(&server)
     })
     .unwrap();
-    let error = patient(node).check().await.unwrap_err();
+    let error = with_test_timeouts(node).check().await.unwrap_err();
     assert!(
         error.to_string().contains("certificate: NotValidForName"),
         "{error}"

@@ -2,7 +2,7 @@
 
 use redlocks::{adapter::UrlProblem, fred::FredNode};
 
-use crate::support::expect_problem;
+use crate::support::assert_url_problem;
 
 #[test]
 fn urls_that_fred_cannot_use_are_invalid() {
@@ -26,6 +26,6 @@ fn urls_that_fred_cannot_use_are_invalid() {
         #[cfg(unix)]
         ("unix:///%FFsecret", UrlProblem::Settings),
     ] {
-        expect_problem(url, FredNode::open(url).unwrap_err(), problem);
+        assert_url_problem(url, FredNode::open(url).unwrap_err(), problem);
     }
 }

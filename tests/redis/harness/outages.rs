@@ -7,7 +7,7 @@ use redlock_core::{
 };
 use redlocks::redis_rs::RedisNode;
 use redlocks_tests::{
-    adapter::patient,
+    adapter::with_test_timeouts,
     outages::{Failed, Outage, run},
 };
 
@@ -76,7 +76,7 @@ async fn fails(outage: Outage, defect: Defect, sentence: &str) {
         let inner = match outage {
             // Only a timeout ends a lost request.
             Outage::LostRequests => RedisNode::open(&url)?,
-            _ => patient(RedisNode::open(&url)?),
+            _ => with_test_timeouts(RedisNode::open(&url)?),
         };
         let node: Arc<dyn LockNode> = Arc::new(Broken(inner, defect));
         Ok(node)

@@ -69,7 +69,7 @@ fn one_connection_can_be_closed_in_the_middle_of_a_reply() {
 fn a_flow_that_a_request_has_started_spares_other_connections() {
     let (server, proxy) = start();
     let cut = client(&proxy);
-    proxy.when_request_has("list", Direction::Replies, Flow::CutAfter(1));
+    proxy.on_request_containing("list", Direction::Replies, Flow::CutAfter(1));
     send(&cut, "BLPOP list 0");
     proxy
         .wait_until(|traffic| traffic.requests.passed > 0)
@@ -83,7 +83,7 @@ fn a_flow_that_a_request_has_started_spares_other_connections() {
 fn no_reply_follows_a_lost_one() {
     let (server, proxy) = start();
     let client = client(&proxy);
-    proxy.set(Direction::Replies, Flow::Lose);
+    proxy.set(Direction::Replies, Flow::Drop);
     send(&client, "SET key value");
     proxy
         .wait_until(|traffic| traffic.replies.lost == 5)

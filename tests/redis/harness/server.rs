@@ -30,7 +30,7 @@ fn a_panic_ends_the_servers_and_deletes_their_directories() {
         let other = Options::new().tls().start().unwrap();
         let processes = [&server, &other].map(|server| format!("/proc/{}", server.pid()));
         let [process, with_tls] = processes;
-        paths = Some((server.folder().to_owned(), process, with_tls));
+        paths = Some((server.dir().to_owned(), process, with_tls));
         server.stop();
         panic!("expected");
     }));
@@ -85,7 +85,7 @@ fn users_have_the_configured_permissions_also_after_a_restart() {
     let rules = ["~lock:*", "+set"];
     let mut server = Options::new().user("u", "p@ss", rules).start().unwrap();
     for _ in 0..2 {
-        let user = server.url_of("u").unwrap();
+        let user = server.url_for("u").unwrap();
         assert!(user.starts_with("redis://u:p%40ss@"), "{user}");
         let mut connection = redis::Client::open(user).unwrap().get_connection().unwrap();
         let mut set = |key: &str| {
@@ -99,7 +99,7 @@ fn users_have_the_configured_permissions_also_after_a_restart() {
         assert!(error.contains("permissions"), "{error}");
         server.restart().unwrap();
     }
-    assert_eq!(server.url_of("unknown"), None);
+    assert_eq!(server.url_for("unknown"), None);
     assert!(!format!("{server:?}").contains("p@ss"));
     let error = Options::new()
         .user("u", "p", ["no-such-rule"])

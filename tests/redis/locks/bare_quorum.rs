@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use redlocks::{ReleaseOutcome, Renewal};
 use redlocks_tests::{
-    FLUSH_LIMIT,
+    FLUSH_TIMEOUT,
     server::{Server, Servers},
 };
 use tokio::time::sleep;
@@ -45,7 +45,7 @@ async fn survives_the_death_of(victim: usize) {
             .unwrap()
     };
     wait_until("the other client waits", || servers.iter().all(has_waiter)).await;
-    assert!(holder.flush(FLUSH_LIMIT).await);
+    assert!(holder.flush(FLUSH_TIMEOUT).await);
     servers[2].cmd::<()>(&["DEL", "r"]).unwrap();
 
     second_after_grant.await;
@@ -66,7 +66,7 @@ async fn a_server_that_resumes_and_refuses_an_old_extension_does_not_end_the_loc
     let guard = redlock.lock("r").await.unwrap();
     let has_key = |server: &Server| server.cmd::<bool>(&["EXISTS", "r"]).unwrap();
     wait_until("all servers have the key", || servers.iter().all(has_key)).await;
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     servers[2].cmd::<()>(&["DEL", "r"]).unwrap();
 
     // The key of the first server expires while it hangs.
@@ -76,10 +76,10 @@ async fn a_server_that_resumes_and_refuses_an_old_extension_does_not_end_the_loc
     wait_until("the key is restored", || has_key(&servers[2])).await;
     guard.extend(10 * LONG).await.unwrap();
 
-    servers[0].cont();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    servers[0].resume();
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     // The late refusal starts a key restore, and `flush` only waits for jobs that already exist.
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     guard.check().unwrap();
     assert!(servers.iter().all(has_key));
 }

@@ -40,8 +40,8 @@ fn a_lock_is_renewed_while_its_thread_sleeps_and_two_servers_hang() {
     // servers may answer too late.
     assert!(!matches!(redlock.try_lock("r"), Ok(Some(_))));
     assert!(guard.release().unwrap().is_released());
-    servers[0].cont();
-    servers[1].cont();
+    servers[0].resume();
+    servers[1].resume();
     assert!(redlock.flush(LONG).unwrap());
     assert_eq!(count_keys(&servers), 0);
 }
@@ -92,7 +92,7 @@ fn lock_three_resources(redlock: &blocking::Redlock) -> blocking::Guard {
 fn reset_two_resources(redlock: &blocking::Redlock, servers: &[Server]) {
     servers[4].stop();
     let results: Vec<_> = redlock.reset_all("a:").unwrap().collect();
-    servers[4].cont();
+    servers[4].resume();
     let mut removed = BTreeSet::new();
     let mut failed = Vec::new();
     for result in results {

@@ -7,7 +7,7 @@ use std::sync::{
 
 use futures::{StreamExt, future::join_all};
 use redlocks::{Redlock, cache::Cache};
-use redlocks_tests::{FLUSH_LIMIT, server::Server};
+use redlocks_tests::{FLUSH_TIMEOUT, server::Server};
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
@@ -73,7 +73,7 @@ async fn one_of_fifty_clients_computes_a_missing_value(libraries: Libraries) {
     assert_eq!(computed.load(Ordering::Relaxed), 1);
 
     for client in &clients {
-        assert!(client.redlock.flush(FLUSH_LIMIT).await);
+        assert!(client.redlock.flush(FLUSH_TIMEOUT).await);
     }
     // Only the value is left.
     assert_eq!(count_keys(&servers), 1);
@@ -103,7 +103,7 @@ async fn the_lock_of_a_computation_can_be_listed_and_reset(libraries: Libraries)
         .run(async || Ok::<_, String>("1".to_owned()))
         .await
         .unwrap();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let mut listed = Vec::new();
     let mut removed = Vec::new();
     let reset = async {
@@ -124,7 +124,7 @@ async fn the_lock_of_a_computation_can_be_listed_and_reset(libraries: Libraries)
         "{listed:?} {removed:?}"
     );
     assert_eq!(found, "1");
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     // The second value is only cached if its computation did not notice the reset.
     assert!((1..=2).contains(&count_keys(&servers)));
 }

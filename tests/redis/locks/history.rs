@@ -10,7 +10,7 @@ use std::{
 
 use redlocks::{Redlock, node::Resource, runtime::TokioRuntime};
 use redlocks_tests::{
-    FLUSH_LIMIT,
+    FLUSH_TIMEOUT,
     history::{History, Outcome, Update},
     server::{Options, Servers},
 };
@@ -49,7 +49,7 @@ async fn increment_repeatedly(
         }
         guard.release().await;
     }
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
 }
 
 // The clients need a short node timeout to get past stopped servers, and an overloaded machine can't
@@ -91,7 +91,7 @@ async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted
         servers[stopped].stop();
         servers[killed].kill();
         tokio::time::sleep(150 * MS).await;
-        servers[stopped].cont();
+        servers[stopped].resume();
         tokio::task::block_in_place(|| servers[killed].restart()).unwrap();
         tokio::time::sleep(100 * MS).await;
         // Let the clients recover before the next fault, however slow the machine is.

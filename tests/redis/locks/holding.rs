@@ -11,8 +11,9 @@ use std::{
 use futures::future::join_all;
 use redlocks::{Error, Guard, LossReason, Renewal};
 use redlocks_tests::{
-    FLUSH_LIMIT, timeouts,
+    FLUSH_TIMEOUT,
     server::{Server, Servers},
+    timeouts,
 };
 
 use super::{
@@ -58,7 +59,7 @@ async fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire(libr
             .iter()
             .all(|guard| matches!(guard.check(), Err(Error::Lost { .. })))
     );
-    servers.iter().for_each(Server::cont);
+    servers.iter().for_each(Server::resume);
     // Drain the backlog of renewals first, or the releases could time out behind it.
     let responds = async || redlock.is_locked("r0").await.is_ok();
     timeouts::wait_until("a quorum responds", responds).await;
@@ -86,9 +87,9 @@ async fn a_lock_is_renewed_while_a_minority_hangs(libraries: Libraries) {
     let guard = redlock.lock("r").await.unwrap();
     servers[1].stop();
     wait_for_renewals(&guard, 5).await;
-    servers[1].cont();
+    servers[1].resume();
     assert!(guard.release().await.is_released());
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(count_keys(&servers), 0);
 }
 
@@ -146,7 +147,7 @@ async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
     assert_eq!(lost, 0);
 
     drop((guards, warm));
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(count_keys(&servers), 0);
 }
 
@@ -210,7 +211,7 @@ async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace(libraries: Lib
             refused => assert!(!is_free, "{refused:?}"),
         }
         // Wait for the clean-up, or keys from this attempt could block the next one.
-        assert!(redlock.flush(FLUSH_LIMIT).await);
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
     }
     let free = killed.elapsed();
     assert!(

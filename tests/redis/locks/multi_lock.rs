@@ -11,7 +11,7 @@ use std::{
 };
 
 use redlocks::{Redlock, node::Ttl, redis_rs::RedisNode, settings::RestartPolicy};
-use redlocks_tests::{FLUSH_LIMIT, server::Servers};
+use redlocks_tests::{FLUSH_TIMEOUT, server::Servers};
 use tokio::task::JoinSet;
 
 use super::{libraries::Libraries, support::count_keys};
@@ -115,7 +115,7 @@ async fn overlapping_groups_of_resources_exclude_each_other_without_deadlocks() 
         println!("{names:?}: {acquired} acquired, longest wait {longest_wait:?}");
     }
     for redlock in &redlocks {
-        assert!(redlock.flush(FLUSH_LIMIT).await);
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
     }
     assert_eq!(count_keys(&servers), 0, "keys are left");
     let counted: Vec<_> = counters

@@ -4,7 +4,7 @@ use redlocks::{
     Lease, ReleaseOutcome,
     node::{Resource, Token, Ttl},
 };
-use redlocks_tests::{FLUSH_LIMIT, server::Server};
+use redlocks_tests::{FLUSH_TIMEOUT, server::Server};
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
@@ -25,7 +25,7 @@ async fn the_key_is_the_resource_and_the_value_is_the_token(libraries: Libraries
     let redlock = libraries.redlock(&servers);
     let guard = redlock.lock(resource).await.unwrap();
     // Waits for the remaining nodes.
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     for server in &*servers {
         assert_eq!(
             server.cmd::<Vec<String>>(&["KEYS", "*"]).unwrap(),
@@ -51,7 +51,7 @@ async fn other_clients_respect_our_locks_and_can_release_them(libraries: Librari
             .unwrap()
     };
     // Otherwise, a late request could create a key after the other client has deleted them.
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert!(servers.iter().all(|server| acquire(server).is_none()));
     let lease = guard.into_lease();
     for server in &*servers {
@@ -90,7 +90,7 @@ async fn locks_of_other_clients_are_respected_and_can_be_released(libraries: Lib
     let lease = Lease::new(resource, Token::from_bytes(*b"other").unwrap(), ttl);
     let longer = redlock.extend(&lease, 700_000 * MS).await.unwrap();
     assert!(redlock.release(&longer).await.is_released());
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(count_keys(&servers), 0);
 }
 
@@ -103,7 +103,7 @@ async fn a_key_of_another_type_is_not_changed_and_is_an_error(libraries: Librari
     }
     let error = redlock.lock("r").try_acquire().await.unwrap_err();
     assert!(error.to_string().contains("WRONGTYPE"), "{error}");
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     for server in &*servers {
         assert_eq!(
             server.cmd::<String>(&["HGET", "r", "field"]).unwrap(),

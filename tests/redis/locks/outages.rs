@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use redlocks::{Error, ReleaseOutcome, node::FailureKind};
-use redlocks_tests::{FLUSH_LIMIT, server::Server};
+use redlocks_tests::{FLUSH_TIMEOUT, server::Server};
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
@@ -61,7 +61,7 @@ async fn two_of_five_servers_may_die_and_three_are_reported_in_the_error(librari
     guard.release().await;
     servers[3].restart().unwrap();
     servers[4].restart().unwrap();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(count_keys(&servers), 0);
 }
 
@@ -75,7 +75,7 @@ async fn three_hanging_servers_are_reported_after_the_node_timeout(libraries: Li
     let builder = libraries.builder(servers.iter().map(Server::url));
     let redlock = builder.node_timeout(900 * MS).build().unwrap();
     redlock.lock("r").await.unwrap().release().await;
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     for hung in [0, 2, 4] {
         servers[hung].stop();
     }
@@ -88,9 +88,9 @@ async fn three_hanging_servers_are_reported_after_the_node_timeout(libraries: Li
     // The connections have a much longer timeout, which the attempt must not wait for.
     assert!(took < NODE_TIMEOUT / 2, "{took:?}");
     for hung in [0, 2, 4] {
-        servers[hung].cont();
+        servers[hung].resume();
     }
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(count_keys(&servers), 0);
 }
 
@@ -125,7 +125,7 @@ async fn servers_that_have_become_replicas_do_not_vote(libraries: Libraries) {
     }
     let acquired = redlock.lock("r").timeout(LONG).await;
     assert!(acquired.unwrap().release().await.is_released());
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(count_keys(&servers), 0);
 }
 
@@ -170,7 +170,7 @@ async fn cancelled_attempts_leave_no_key(libraries: Libraries) {
         let once = redlock.lock(format!("once{round}"));
         drop(once.clone().into_future().now_or_never());
     }
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(count_keys(&servers), 0);
 }
 
@@ -192,6 +192,6 @@ async fn a_server_with_two_addresses_is_rejected(libraries: Libraries) {
         }
     };
     assert!(error.to_string().contains("are the same server"), "{error}");
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(count_keys(&[server, other]), 0);
 }

@@ -126,5 +126,5 @@ fn a_hanging_server_does_not_prevent_the_release_on_the_others() {
         assert!(hold_and_exit("return", &servers).status.success());
         assert_eq!(count_keys(&servers[..2]), 0);
     }
-    servers[2].cont();
+    servers[2].resume();
 }

@@ -6,8 +6,8 @@ use redlocks::{
     redis_rs::{RedisNode, redis},
 };
 use redlocks_tests::{
-    FLUSH_LIMIT,
-    contention::is_served_beside,
+    FLUSH_TIMEOUT,
+    contention::acquires_under_contention,
     server::{Direction, Flow, Proxy, Server, Servers},
     timeouts::LONG_ROUND_TRIP,
 };
@@ -36,7 +36,7 @@ async fn processes_get_the_lock_in_the_order_in_which_they_joined() {
             let guard = process.lock("r").fenced().await.unwrap();
             let fence = guard.fence();
             guard.release().await;
-            assert!(process.flush(FLUSH_LIMIT).await);
+            assert!(process.flush(FLUSH_TIMEOUT).await);
             fence
         }));
         let has_joined = |server: &Server| {
@@ -82,5 +82,9 @@ async fn a_waiter_that_polls_is_served_while_others_take_turns() {
         .build()
         .unwrap();
     let others = [(); 2].map(|()| Libraries::RedisRs.redlock(&servers));
-    assert!(is_served_beside(&polling, &others, LONG).await.unwrap());
+    assert!(
+        acquires_under_contention(&polling, &others, LONG)
+            .await
+            .unwrap()
+    );
 }

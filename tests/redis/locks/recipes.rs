@@ -18,7 +18,7 @@ use std::{
 use futures::future::join_all;
 use redlocks::Redlock;
 use redlocks_tests::{
-    FLUSH_LIMIT,
+    FLUSH_TIMEOUT,
     server::{Options, Servers},
 };
 
@@ -197,7 +197,7 @@ async fn exhaustive_latency_of_permits_is_measured() {
         };
         times[kind].push(start.elapsed());
         assert!(guard.unwrap().release().await.is_released());
-        assert!(here.flush(FLUSH_LIMIT).await);
+        assert!(here.flush(FLUSH_TIMEOUT).await);
     }
     let [lock, free, nearly_full] = times.map(|mut times| {
         times.sort_unstable();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redlocks_tests::{FLUSH_LIMIT, server::Server};
+use redlocks_tests::{FLUSH_TIMEOUT, server::Server};
 
 #[tokio::test]
 async fn a_full_semaphore_refuses_after_a_few_requests() {
@@ -22,7 +22,7 @@ async fn a_full_semaphore_refuses_after_a_few_requests() {
         .write()
         .await
         .unwrap();
-    assert!(holder.flush(FLUSH_LIMIT).await);
+    assert!(holder.flush(FLUSH_TIMEOUT).await);
     other.check().await.unwrap();
     let requests = || server.calls("set").unwrap() + server.calls("evalsha").unwrap();
 

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use futures::future::join_all;
 use redlocks_tests::{
-    FLUSH_LIMIT,
+    FLUSH_TIMEOUT,
     server::{Direction, Flow, Proxy, Server},
 };
 
@@ -34,10 +34,10 @@ async fn a_fault_of_one_node_does_not_delay_locks(libraries: Libraries) {
             proxy.set(Direction::Replies, Flow::CutAfter(1))
         }),
         ("replies lost", |_, proxy| {
-            proxy.set(Direction::Replies, Flow::Lose)
+            proxy.set(Direction::Replies, Flow::Drop)
         }),
         ("requests lost", |_, proxy| {
-            proxy.set(Direction::Requests, Flow::Lose)
+            proxy.set(Direction::Requests, Flow::Drop)
         }),
         ("slow", |_, proxy| proxy.set(Direction::Replies, Flow::Hold)),
     ];
@@ -48,7 +48,7 @@ async fn a_fault_of_one_node_does_not_delay_locks(libraries: Libraries) {
         let redlock = libraries.open(urls);
         redlock.lock("r").await.unwrap().release().await;
         // Waits until the slower nodes are connected, too.
-        assert!(redlock.flush(FLUSH_LIMIT).await);
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
         fault(&servers[0], &proxy);
         let pair = async |round| {
             // Each round has its own name, because a slow node may still store the previous key.
@@ -66,11 +66,11 @@ async fn a_fault_of_one_node_does_not_delay_locks(libraries: Libraries) {
         for round in 0..20 {
             pair(round).await;
         }
-        servers[0].cont();
+        servers[0].resume();
         servers[0].promote().unwrap();
         servers[0].free_memory().unwrap();
         proxy.heal().unwrap();
-        assert!(redlock.flush(FLUSH_LIMIT).await);
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
         assert_eq!(count_keys(&servers), 0, "{name}");
     }
 }

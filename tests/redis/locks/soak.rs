@@ -11,7 +11,7 @@ use std::{
 
 use redlocks::Redlock;
 use redlocks_tests::{
-    FLUSH_LIMIT,
+    FLUSH_TIMEOUT,
     server::{Options, Server, Servers},
 };
 use tokio::{runtime::Handle, task::JoinSet};
@@ -97,7 +97,7 @@ async fn fail_two_servers(servers: &mut Servers, round: u32) {
     servers[stopped].stop();
     servers[killed].kill();
     tokio::time::sleep(300 * MS).await;
-    servers[stopped].cont();
+    servers[stopped].resume();
     tokio::task::block_in_place(|| servers[killed].restart()).unwrap();
     tokio::time::sleep(200 * MS).await;
 }
@@ -156,7 +156,7 @@ async fn soak(libraries: Libraries, seconds: u64) {
         all.add(&result);
     }
     let settling = Instant::now();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let settling = settling.elapsed();
     // The connections for subscriptions are closed a little later.
     let mut connections: Vec<_>;
@@ -205,7 +205,7 @@ async fn a_server_that_hung_under_load_keeps_no_keys(libraries: Libraries) {
     let redlock = libraries.redlock(&servers);
     redlock.lock("warm").await.unwrap().release().await;
     // Waits until the slower nodes are connected, too.
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     servers[2].stop();
     let mut workers = JoinSet::new();
     for task in 0..50 {
@@ -218,8 +218,8 @@ async fn a_server_that_hung_under_load_keeps_no_keys(libraries: Libraries) {
         });
     }
     workers.join_all().await;
-    servers[2].cont();
-    assert!(redlock.flush(FLUSH_LIMIT).await);
+    servers[2].resume();
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let calls = servers[2].calls("set").unwrap();
     println!("{calls} acquires reached the hanging server");
     assert!(calls > 1, "no request reached the hanging server");

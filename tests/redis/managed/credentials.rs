@@ -15,7 +15,7 @@ use redlocks::{
 };
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE, any_node, patient},
+    adapter::{AnyNode, TEST_TIMEOUT, any_node, with_test_timeouts},
     each_adapter,
     server::{Cluster, Options, Sentinel, Server},
 };
@@ -72,7 +72,7 @@ impl CredentialProvider for Passwords {
 
 /// A node that gets its password from the provider.
 fn open(adapter: Adapter, url: &str, passwords: &Passwords) -> AnyNode {
-    patient(match adapter {
+    with_test_timeouts(match adapter {
         Adapter::RedisRs(_) => any_node(
             RedisConfig::new(url)
                 .unwrap()
@@ -154,7 +154,7 @@ async fn assert_lock_survives(
 ) {
     let client = || redlock(open(adapter, url, &passwords));
     let guard = client().lock("r").await.unwrap();
-    let waiter = tokio::spawn(client().lock("r").timeout(3 * PATIENCE).into_future());
+    let waiter = tokio::spawn(client().lock("r").timeout(3 * TEST_TIMEOUT).into_future());
     let is_waiting = async || servers.iter().any(|server| has_subscriber(server));
     let expiry = || {
         servers
@@ -172,7 +172,7 @@ async fn assert_lock_survives(
         assert!(guard.is_valid() && !waiter.is_finished());
     }
     assert!(guard.release().await.is_released());
-    timeout(PATIENCE, waiter)
+    timeout(TEST_TIMEOUT, waiter)
         .await
         .unwrap()
         .unwrap()

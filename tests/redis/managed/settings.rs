@@ -12,7 +12,7 @@ use redlocks::{
 };
 use redlocks_tests::{
     Adapter,
-    adapter::PATIENCE,
+    adapter::TEST_TIMEOUT,
     each_adapter,
     server::{Options, Server},
 };
@@ -61,7 +61,7 @@ async fn the_default_settings_work_on_an_evicting_server_with_one_warning() {
     for _ in 0..3 {
         redlock
             .lock("nightly-report")
-            .timeout(PATIENCE)
+            .timeout(TEST_TIMEOUT)
             .await
             .unwrap()
             .release()
@@ -92,8 +92,8 @@ async fn a_holder_is_warned_of_a_policy_that_changes(adapter: Adapter) {
         .build()
         .unwrap()
         .lock("r")
-        .ttl(PATIENCE)
-        .timeout(PATIENCE)
+        .ttl(TEST_TIMEOUT)
+        .timeout(TEST_TIMEOUT)
         .await
         .unwrap();
     assert!(warnings.0.lock().unwrap().is_empty());
@@ -105,7 +105,7 @@ async fn a_holder_is_warned_of_a_policy_that_changes(adapter: Adapter) {
         .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
         .unwrap();
     until("the lock is extended", async || {
-        guard.extend(PATIENCE).await.is_ok()
+        guard.extend(TEST_TIMEOUT).await.is_ok()
     })
     .await;
     assert_eq!(warnings.0.lock().unwrap().len(), 1);
@@ -159,5 +159,5 @@ async fn without_time_in_scripts_only_plain_locks_work(adapter: Adapter) {
 async fn election_error(redlock: &Redlock) -> Error {
     let election = redlock.leader("scheduler");
     let elected = election.run(async |_| panic!("it was elected"));
-    timeout(PATIENCE, elected).await.unwrap().unwrap_err()
+    timeout(TEST_TIMEOUT, elected).await.unwrap().unwrap_err()
 }

@@ -7,7 +7,7 @@ use redlocks::{
     node::{LockNode, Ttl},
 };
 use redlocks_tests::{
-    adapter::PATIENCE,
+    adapter::TEST_TIMEOUT,
     server::{Cluster, Sentinel, Server},
 };
 use tokio::time::{Instant, sleep};
@@ -53,7 +53,7 @@ pub(crate) fn has_subscriber(server: &Server) -> bool {
 pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < PATIENCE, "still waiting until {what}");
+        assert!(start.elapsed() < TEST_TIMEOUT, "still waiting until {what}");
         sleep(Duration::from_millis(10)).await;
     }
 }

@@ -13,9 +13,9 @@ use redlocks::{
 };
 use redlocks_tests::{
     Adapter,
-    adapter::{PATIENCE, install_crypto_provider, patient},
+    adapter::{TEST_TIMEOUT, install_crypto_provider, with_test_timeouts},
     each_adapter,
-    server::{Answer, Cluster, FakeServer, Options, Sentinel, Server},
+    server::{Cluster, FakeReply, FakeServer, Options, Sentinel, Server},
 };
 
 use super::support::{cluster_url, redlock, sentinel_url};
@@ -24,7 +24,7 @@ use super::support::{cluster_url, redlock, sentinel_url};
 async fn lock_and_release(redlock: &Redlock) {
     let guard = redlock
         .lock("nightly-report")
-        .timeout(PATIENCE)
+        .timeout(TEST_TIMEOUT)
         .await
         .unwrap();
     assert!(guard.release().await.is_released());
@@ -45,7 +45,7 @@ async fn the_url_of_a_cluster_reaches_all_masters(adapter: Adapter) {
         leases.push(
             redlock
                 .lock(format!("r{number}"))
-                .ttl(PATIENCE)
+                .ttl(TEST_TIMEOUT)
                 .await
                 .unwrap()
                 .into_lease(),
@@ -118,7 +118,7 @@ async fn a_plain_url_of_a_cluster_fails_for_every_name(adapter: Adapter) {
     // Without `INFO`, the keys of the check reveal the cluster. Without those, the first
     // redirection does.
     for (user, master) in [("blind", owner), ("restricted", (owner + 1) % 3)] {
-        let member = redlock(adapter.open(&cluster[master].url_of(user).unwrap()));
+        let member = redlock(adapter.open(&cluster[master].url_for(user).unwrap()));
         let error = member.lock("r").await.unwrap_err();
         assert!(
             error.to_string().contains("redis-cluster://127.0.0.1:"),
@@ -131,10 +131,13 @@ each_adapter!(a_proxy_that_calls_itself_a_cluster_is_accepted_if_it_serves_all_s
 async fn a_proxy_that_calls_itself_a_cluster_is_accepted_if_it_serves_all_slots(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = FakeServer::start(&server).unwrap();
-    proxy.answer("INFO", Answer::Bytes(b"$18\r\nredis_mode:cluster\r\n"));
+    proxy.set_reply("INFO", FakeReply::Bytes(b"$18\r\nredis_mode:cluster\r\n"));
     lock_and_release(&redlock(adapter.open(&proxy.url()))).await;
 
-    proxy.answer("PTTL", Answer::Bytes(b"-NOPERM no access to this key\r\n"));
+    proxy.set_reply(
+        "PTTL",
+        FakeReply::Bytes(b"-NOPERM no access to this key\r\n"),
+    );
     let error = adapter.open(&proxy.url()).check().await.unwrap_err();
     assert!(error.to_string().contains("part of a cluster"), "{error}");
 }
@@ -170,9 +173,10 @@ async fn a_private_authority_and_a_client_certificate_work() {
             client_tls,
             root_cert: Some(certificate.clone()),
         };
-        RedisNode::new(RedisConfig::new(url).unwrap().certificates(certificates)).map(patient)
+        RedisNode::new(RedisConfig::new(url).unwrap().certificates(certificates))
+            .map(with_test_timeouts)
     };
-    let key = fs::read(server.folder().join("key.pem")).unwrap();
+    let key = fs::read(server.dir().join("key.pem")).unwrap();
     lock_and_release(&redlock(node(&server.url(), Some(key)).unwrap())).await;
 
     node(&server.url(), None)

@@ -2,7 +2,7 @@
 
 use redlock_core::{FailureKind, LockNode, Redlock, RestartPolicy};
 use redlock_testkit::NodeExt;
-use redlocks_tests::{Adapter, adapter::PATIENCE, each_adapter, server::Server};
+use redlocks_tests::{Adapter, adapter::TEST_TIMEOUT, each_adapter, server::Server};
 
 use crate::{
     connections::kind::{Kind, Timeouts},
@@ -28,8 +28,8 @@ fn documented_user(server: &Server, user: &str) -> String {
 fn redlock(node: impl LockNode, prefix: &str) -> Redlock {
     let redlock = Redlock::builder()
         .node(node)
-        .node_timeout(PATIENCE)
-        .ttl(10 * PATIENCE);
+        .node_timeout(TEST_TIMEOUT)
+        .ttl(10 * TEST_TIMEOUT);
     redlock.key_prefix(prefix).build().unwrap()
 }
 
@@ -70,9 +70,9 @@ async fn use_locks<N: LockNode>(
     ];
     clients[0].check().await.unwrap();
     let holder = clients[0].lock(name).fenced().await.unwrap();
-    let other = clients[1].lock(name).timeout(PATIENCE);
+    let other = clients[1].lock(name).timeout(TEST_TIMEOUT);
     let waiting = tokio::spawn(async move { other.await.map(drop) });
-    until(PATIENCE, async || {
+    until(TEST_TIMEOUT, async || {
         let channels: Vec<String> = server.cmd(&["PUBSUB", "CHANNELS", "*"]).unwrap();
         !channels.is_empty()
     })

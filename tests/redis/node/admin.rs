@@ -7,7 +7,7 @@ use redlock_core::{Delivery, FailureKind, Fence, LockNode, ResourceSet};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter, each_adapter,
-    server::{Answer, FakeServer, Server},
+    server::{FakeReply, FakeServer, Server},
 };
 
 use crate::support::{HOUR, exists, list_locks, pttl, resource, token, ttl, user};
@@ -206,7 +206,7 @@ async fn a_listing_ends_even_if_the_server_never_reports_the_end(adapter: Adapte
     let fake = FakeServer::start(&server).unwrap();
     let node = adapter.open(&fake.url());
     node.inspect(&resource("r")).await.unwrap();
-    fake.answer("EVALSHA", Answer::ScriptResult(b"*1\r\n$1\r\n5\r\n"));
+    fake.set_reply("EVALSHA", FakeReply::ScriptResult(b"*1\r\n$1\r\n5\r\n"));
     let page = node.list("", None).await.unwrap();
     let error = node.list("", page.next.as_ref()).await.unwrap_err();
     assert!(

@@ -4,7 +4,7 @@ use redlock_core::{Cache, CacheError, FailureKind, NodeError};
 use redlocks::{adapter::ServerCache, redis_rs::RedisCache};
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyConnection, PATIENCE},
+    adapter::{AnyConnection, TEST_TIMEOUT},
     each_adapter,
     server::{Options, Server},
 };
@@ -47,7 +47,10 @@ async fn a_value_expires(adapter: Adapter) {
     cache.write("k", b"v", ttl(HOUR)).await.unwrap();
     assert!(has_ttl(&server, "redlocks:cache:k", HOUR));
     cache.write("k", b"v", ttl(1)).await.unwrap();
-    until(PATIENCE, async || cache.read("k").await.unwrap().is_none()).await;
+    until(TEST_TIMEOUT, async || {
+        cache.read("k").await.unwrap().is_none()
+    })
+    .await;
 }
 
 each_adapter!(foreign_data_is_missing_or_an_error);
@@ -96,7 +99,7 @@ async fn a_stopped_server_is_an_error(adapter: Adapter) {
         );
     }
     server.restart().unwrap();
-    until(PATIENCE, async || {
+    until(TEST_TIMEOUT, async || {
         cache.read("k").await.is_ok_and(|value| value.is_none())
     })
     .await;
@@ -113,9 +116,9 @@ async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
         "~redlocks:cache:*",
     ];
     let server = Options::new().user("u", "secret", may).start().unwrap();
-    let cache = ServerCache::from_node(adapter.open(&server.url_of("u").unwrap()));
+    let cache = ServerCache::from_node(adapter.open(&server.url_for("u").unwrap()));
     cache.write("k", b"v", ttl(HOUR)).await.unwrap();
     assert_eq!(cache.read("k").await.unwrap().unwrap(), b"v");
-    let cache = RedisCache::open(server.url_of("u").unwrap()).unwrap();
+    let cache = RedisCache::open(server.url_for("u").unwrap()).unwrap();
     assert!(!format!("{cache:?}").contains("secret"), "{cache:?}");
 }

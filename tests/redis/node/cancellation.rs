@@ -4,10 +4,10 @@ use std::pin::pin;
 
 use redlock_core::{KeyState, LockNode, Vote};
 use redlock_testkit::NodeExt;
-use redlocks_tests::{Adapter, adapter::PATIENCE, each_adapter, server::Server};
+use redlocks_tests::{Adapter, adapter::TEST_TIMEOUT, each_adapter, server::Server};
 use tokio::runtime::Handle;
 
-use crate::support::{HOUR, poll_and_drop, resource, token, ttl, until, votes};
+use crate::support::{HOUR, grants_lock, poll_and_drop, resource, token, ttl, until};
 
 each_adapter!(requests_can_be_dropped_at_any_poll);
 async fn requests_can_be_dropped_at_any_poll(adapter: Adapter) {
@@ -28,7 +28,7 @@ async fn a_dropped_request_does_not_delay_others_that_connect(adapter: Adapter) 
         assert!(futures::poll!(&mut waiting).is_pending());
         poll_and_drop(node.inspect(&name), polls).await;
         // One request was dropped, and another is not polled.
-        let vote = tokio::time::timeout(PATIENCE, node.acquire(&name, &mine, ttl(HOUR)));
+        let vote = tokio::time::timeout(TEST_TIMEOUT, node.acquire(&name, &mine, ttl(HOUR)));
         assert_eq!(vote.await.unwrap().unwrap(), Vote::granted());
         node.release(&name, &mine).await.unwrap();
         assert_eq!(waiting.await.unwrap(), KeyState::Free);
@@ -39,14 +39,14 @@ each_adapter!(dropping_the_node_closes_the_connection_to_a_server_that_hangs);
 async fn dropping_the_node_closes_the_connection_to_a_server_that_hangs(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     assert_eq!(server.connections().unwrap().len(), 1);
     server.stop();
     poll_and_drop(node.inspect(&resource("r")), 3).await;
     drop(node);
     tokio::task::yield_now().await;
-    server.cont();
-    until(PATIENCE, || async {
+    server.resume();
+    until(TEST_TIMEOUT, || async {
         server.connections().unwrap().is_empty()
     })
     .await;
@@ -88,22 +88,22 @@ async fn dropping_the_last_clone_ends_all_tasks_and_connections(adapter: Adapter
         match round {
             // Drop nodes in each state: connected, connecting, reconnected, and unable to reach the
             // server.
-            0 | 1 => assert!(votes(&node).await),
+            0 | 1 => assert!(grants_lock(&node).await),
             2 => assert!(!poll_and_drop(node.inspect(&resource("r")), 2).await),
-            _ => assert_eq!(votes(&node).await, round == 3),
+            _ => assert_eq!(grants_lock(&node).await, round == 3),
         }
         match round {
             3 => server.kill(),
-            4 => assert!(!votes(&node.clone()).await),
+            4 => assert!(!grants_lock(&node.clone()).await),
             _ => {}
         }
         let last = node.clone();
         drop(node);
         poll_and_drop(last.inspect(&resource("r")), 3).await;
         drop(last);
-        until(PATIENCE, || async { tasks() == 0 }).await;
+        until(TEST_TIMEOUT, || async { tasks() == 0 }).await;
         if round < 3 {
-            until(PATIENCE, || async {
+            until(TEST_TIMEOUT, || async {
                 server.connections().unwrap().is_empty()
             })
             .await;

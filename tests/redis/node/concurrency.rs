@@ -10,14 +10,15 @@ use redlock_testkit::NodeExt;
 use redlocks::adapter::Durability;
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
+    adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::{Proxy, Server},
 };
 use tokio::time::timeout;
 
 use crate::support::{
-    HOUR, assert_not_jammed, exists, poll_and_drop, resource, token, ttl, until, user,
+    HOUR, assert_unpolled_requests_do_not_block, exists, poll_and_drop, resource, token, ttl,
+    until, user,
 };
 
 const TOKEN: &str = "a secret token";
@@ -110,7 +111,7 @@ async fn a_release_among_many_notifies_its_subscriber(adapter: Adapter) {
     let mut notifications = node.subscribe_to(&resource("r20"), None).await.unwrap();
     assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
     assert_eq!(server.calls("publish").unwrap(), 1);
-    timeout(PATIENCE, notifications.next())
+    timeout(TEST_TIMEOUT, notifications.next())
         .await
         .unwrap()
         .unwrap();
@@ -125,7 +126,7 @@ async fn a_release_among_many_reserves_the_lock_for_its_waiter(adapter: Adapter)
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     expect_granted(&node, acquire()).await;
-    let ticket = Ticket::after(1, 0, PATIENCE);
+    let ticket = Ticket::after(1, 0, TEST_TIMEOUT);
     let request = Request::new(resource("r20"), token("waiter"), acquire()).with_ticket(ticket);
     node.call(&request).await.unwrap();
     expect_granted(&node, RELEASE).await;
@@ -164,7 +165,7 @@ async fn a_connection_that_dies_under_many_requests_is_replaced(adapter: Adapter
     let node = connected(node.response_timeout(Duration::from_secs(2))).await;
     proxy.freeze();
     assert!(burst(&node, acquire()).await.iter().all(Result::is_err));
-    until(PATIENCE, async || {
+    until(TEST_TIMEOUT, async || {
         burst(&node, acquire()).await.iter().all(Result::is_ok)
     })
     .await;
@@ -249,7 +250,7 @@ async fn a_dropped_acquire_is_executed_before_its_release(adapter: Adapter) {
 each_adapter!(requests_that_are_not_polled_do_not_jam_the_connection);
 async fn requests_that_are_not_polled_do_not_jam_the_connection(adapter: Adapter) {
     let server = Server::start().unwrap();
-    assert_not_jammed(&adapter.node(&server)).await;
+    assert_unpolled_requests_do_not_block(&adapter.node(&server)).await;
 }
 
 each_adapter!(all_requests_fail_when_the_server_dies);

@@ -7,13 +7,13 @@ use redlock_core::{Delivery, FailureKind, KeyState, LockNode, Refusal, Ttl, Vote
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter,
-    adapter::{PATIENCE, Protocol},
+    adapter::{Protocol, TEST_TIMEOUT},
     each_adapter,
     server::Server,
 };
 
 use crate::support::{
-    HOUR, has_ttl, pttl, record_commands, recorded, resource, token, ttl, until, votes,
+    HOUR, grants_lock, has_ttl, pttl, record_commands, recorded, resource, token, ttl, until,
 };
 
 /// Checks that the latest `SET` in the server's slow log is an acquire with this TTL.
@@ -50,7 +50,7 @@ async fn a_refusal_contains_the_remaining_time(adapter: Adapter) {
     for vote in [acquire, extend, release] {
         let left = left(vote).unwrap();
         let hour = Duration::from_millis(HOUR);
-        assert!(left > hour - PATIENCE && left <= hour, "{left:?}");
+        assert!(left > hour - TEST_TIMEOUT && left <= hour, "{left:?}");
     }
     assert_eq!(server.cmd::<String>(&["GET", "r"]).unwrap(), "theirs");
     assert!(has_ttl(&server, "r", HOUR));
@@ -209,7 +209,7 @@ async fn a_server_has_the_same_identity_under_each_of_its_names(adapter: Adapter
     let by_name = adapter.open(&url);
     let other = adapter.node(&servers[1]);
     for node in [&by_address, &by_name, &other] {
-        assert!(votes(node).await);
+        assert!(grants_lock(node).await);
     }
     assert!(by_address.info().server_id().is_some());
     assert_eq!(by_address.info().server_id(), by_name.info().server_id());
@@ -250,7 +250,7 @@ each_adapter!(resp3 a_url_selects_the_protocol);
 async fn a_url_selects_the_protocol(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();
     let own = clients
         .lines()
@@ -262,7 +262,10 @@ async fn a_url_selects_the_protocol(adapter: Adapter) {
     };
     assert!(own.contains(expected), "{own}");
     drop(node);
-    until(PATIENCE, async || server.connections().unwrap().is_empty()).await;
+    until(TEST_TIMEOUT, async || {
+        server.connections().unwrap().is_empty()
+    })
+    .await;
 }
 
 each_adapter!(timeouts_can_have_any_duration);
@@ -272,5 +275,5 @@ async fn timeouts_can_have_any_duration(adapter: Adapter) {
     let node = node
         .connect_timeout(Duration::MAX)
         .response_timeout(Duration::MAX);
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
 }

@@ -7,7 +7,7 @@ use redlock_testkit::NodeExt;
 use redlocks::adapter::Durability;
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
+    adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::Server,
 };
@@ -28,8 +28,8 @@ async fn a_grant_counts_when_a_replica_has_it(adapter: Adapter) {
     replica.replicate(&master).unwrap();
     let node = adapter
         .node(&master)
-        .response_timeout(2 * PATIENCE)
-        .durable(Durability::replicated(1, PATIENCE))
+        .response_timeout(2 * TEST_TIMEOUT)
+        .durable(Durability::replicated(1, TEST_TIMEOUT))
         .unwrap();
     let name = resource("r");
     let mine = token("mine");
@@ -94,7 +94,7 @@ async fn a_grant_that_is_not_replicated_in_time_is_an_error(adapter: Adapter) {
         assert_eq!(counted.unwrap_err().delivery(), Delivery::Unknown);
         assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
     }
-    replica.cont();
+    replica.resume();
 }
 
 each_adapter!(a_refusal_needs_no_replicas);

@@ -6,7 +6,7 @@ use redlock_core::{Delivery, FailureKind, Fence, Refusal, Vote};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
+    adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::{Options, Server},
 };
@@ -85,7 +85,7 @@ async fn a_fenced_acquire_is_one_command(adapter: Adapter) {
             let remaining = remaining.unwrap();
             let hour = Duration::from_millis(HOUR);
             assert!(
-                (hour - PATIENCE..=hour).contains(&remaining),
+                (hour - TEST_TIMEOUT..=hour).contains(&remaining),
                 "{remaining:?}"
             );
             assert_eq!(holder, Some(token("theirs").fingerprint()));
@@ -230,7 +230,7 @@ async fn fenced_locks_need_time_and_the_keys_of_counters(adapter: Adapter) {
         .user("keyless", "secret", without("~redlocks:fence*"))
         .start()
         .unwrap();
-    let url = |name| server.url_of(name).unwrap();
+    let url = |name| server.url_for(name).unwrap();
     let node = adapter.open(&url("full"));
     acquire_fenced(&node, "a", Fence::default()).await;
     release(&node, "a").await;

@@ -16,7 +16,7 @@ use redlock_core::{
 };
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
+    adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::{Server, Servers},
 };
@@ -192,7 +192,7 @@ async fn list_with_bounded_memory(locks: usize) {
     let redlock = Redlock::builder().nodes(nodes.clone());
     let redlock = redlock
         .ttl(Duration::from_millis(HOUR))
-        .node_timeout(PATIENCE);
+        .node_timeout(TEST_TIMEOUT);
     let redlock = redlock.build().unwrap();
 
     let mut list = redlock.list("job:").unwrap();

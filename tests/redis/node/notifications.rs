@@ -7,18 +7,18 @@ use redlock_core::{FailureKind, ResourceSet, Vote};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter,
-    adapter::PATIENCE,
+    adapter::TEST_TIMEOUT,
     each_adapter,
     server::{Options, Server},
 };
 use tokio::{runtime::Builder, time::timeout};
 
 use crate::support::{
-    HOUR, exists,
+    HOUR, exists, grants_lock,
     notifications::{
-        acquire_and_release, next, notification_of, subscribe, subscribed_connections,
+        acquire_and_release, next, release_notification, subscribe, subscribed_connections,
     },
-    poll_and_drop, resource, token, ttl, until, user, votes,
+    poll_and_drop, resource, token, ttl, until, user,
 };
 
 each_adapter!(resp3 a_failed_release_sends_no_notification);
@@ -62,7 +62,7 @@ async fn a_failed_release_sends_no_notification(adapter: Adapter) {
         acquire_and_release(&waiter, name).await;
         assert_eq!(
             next(notifications).await,
-            notification_of(name),
+            release_notification(name),
             "there was an earlier notification"
         );
     }
@@ -85,7 +85,11 @@ async fn names_with_special_characters_have_their_own_notifications(adapter: Ada
         acquire_and_release(&node, name).await;
     }
     for (notifications, name) in all.iter_mut().zip(names) {
-        assert_eq!(next(notifications).await, notification_of(name), "{name:?}");
+        assert_eq!(
+            next(notifications).await,
+            release_notification(name),
+            "{name:?}"
+        );
         assert!(
             notifications.next().now_or_never().is_none(),
             "{name:?} has received another notification"
@@ -97,14 +101,14 @@ each_adapter!(resp3 subscribers_share_one_connection);
 async fn subscribers_share_one_connection(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     assert_eq!(subscribed_connections(&server), 0);
     let names: Vec<_> = (0..300).map(|number| format!("r{number}")).collect();
     let subscribed = join_all(names.iter().map(|name| subscribe(&node, name))).await;
     let mut all: Vec<_> = subscribed.into_iter().map(Result::unwrap).collect();
     assert_eq!(subscribed_connections(&server), 1);
     acquire_and_release(&node, "r299").await;
-    assert_eq!(next(&mut all[299]).await, notification_of("r299"));
+    assert_eq!(next(&mut all[299]).await, release_notification("r299"));
     let last = all.pop();
     drop(all);
     let channels = || {
@@ -113,16 +117,16 @@ async fn subscribers_share_one_connection(adapter: Adapter) {
             .unwrap()
             .len()
     };
-    until(PATIENCE, || async { channels() == 1 }).await;
+    until(TEST_TIMEOUT, || async { channels() == 1 }).await;
     assert_eq!(subscribed_connections(&server), 1);
     drop(last);
-    until(PATIENCE, || async {
+    until(TEST_TIMEOUT, || async {
         server.connections().unwrap().len() == 1
     })
     .await;
     let mut again = subscribe(&node, "r").await.unwrap();
     acquire_and_release(&node, "r").await;
-    assert_eq!(next(&mut again).await, notification_of("r"));
+    assert_eq!(next(&mut again).await, release_notification("r"));
 }
 
 each_adapter!(resp3 locks_can_be_released_without_permission_to_publish);
@@ -166,9 +170,12 @@ async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
     );
     let mut notifications = subscribe(&node, "r").await.unwrap();
     acquire_and_release(&node, "r").await;
-    assert_eq!(next(&mut notifications).await, notification_of("r"));
+    assert_eq!(next(&mut notifications).await, release_notification("r"));
     drop(notifications);
-    until(PATIENCE, || async { subscribed_connections(&server) == 0 }).await;
+    until(TEST_TIMEOUT, || async {
+        subscribed_connections(&server) == 0
+    })
+    .await;
 }
 
 each_adapter!(resp3 a_slow_subscriber_loses_notifications_and_delays_no_other);
@@ -182,12 +189,12 @@ async fn a_slow_subscriber_loses_notifications_and_delays_no_other(adapter: Adap
     }
     acquire_and_release(&node, "r").await;
     acquire_and_release(&node, "end").await;
-    assert_eq!(next(&mut end).await, notification_of("end"));
+    assert_eq!(next(&mut end).await, release_notification("end"));
     let kept: Vec<_> = std::iter::from_fn(|| slow.next().now_or_never().flatten()).collect();
     assert!(kept.len() < 100, "{} are kept", kept.len());
     assert_eq!(
         kept.last().copied(),
-        notification_of("r"),
+        release_notification("r"),
         "the newest one is kept"
     );
 }
@@ -202,10 +209,13 @@ async fn a_subscription_can_be_dropped_at_any_poll(adapter: Adapter) {
             break;
         }
     }
-    until(PATIENCE, || async { subscribed_connections(&server) == 0 }).await;
+    until(TEST_TIMEOUT, || async {
+        subscribed_connections(&server) == 0
+    })
+    .await;
     let mut notifications = subscribe(&node, "r").await.unwrap();
     acquire_and_release(&node, "r").await;
-    assert_eq!(next(&mut notifications).await, notification_of("r"));
+    assert_eq!(next(&mut notifications).await, release_notification("r"));
 }
 
 each_adapter!(sync resp3 subscriptions_end_with_their_runtime_and_can_be_renewed_on_another);
@@ -224,13 +234,16 @@ fn subscriptions_end_with_their_runtime_and_can_be_renewed_on_another(adapter: A
     let _opened = first.block_on(subscribe(&node, "r")).unwrap();
     let mut shared = second.block_on(subscribe(&node, "r")).unwrap();
     assert_eq!(subscribed_connections(&server), 1);
-    first.shutdown_timeout(PATIENCE);
+    first.shutdown_timeout(TEST_TIMEOUT);
     second.block_on(async {
         assert_eq!(next(&mut shared).await, None);
-        until(PATIENCE, || async { subscribed_connections(&server) == 0 }).await;
+        until(TEST_TIMEOUT, || async {
+            subscribed_connections(&server) == 0
+        })
+        .await;
         let mut renewed = subscribe(&node, "r").await.unwrap();
         acquire_and_release(&node, "r").await;
-        assert_eq!(next(&mut renewed).await, notification_of("r"));
+        assert_eq!(next(&mut renewed).await, release_notification("r"));
     });
 }
 
@@ -255,8 +268,11 @@ async fn no_notification_is_lost_while_others_subscribe_and_leave(adapter: Adapt
     let all = names
         .iter()
         .flat_map(|name| (0..4).map(|_| one(name.clone())));
-    timeout(PATIENCE, join_all(all)).await.unwrap();
-    until(PATIENCE, || async { subscribed_connections(&server) == 0 }).await;
+    timeout(TEST_TIMEOUT, join_all(all)).await.unwrap();
+    until(TEST_TIMEOUT, || async {
+        subscribed_connections(&server) == 0
+    })
+    .await;
 }
 
 each_adapter!(resp3 without_permission_to_unsubscribe_other_subscriptions_continue);
@@ -268,7 +284,7 @@ async fn without_permission_to_unsubscribe_other_subscriptions_continue(adapter:
     // Once this subscription is confirmed, the server has already rejected the `UNSUBSCRIBE`.
     let _later = subscribe(&node, "later").await.unwrap();
     acquire_and_release(&node, "stays").await;
-    assert_eq!(next(&mut stays).await, notification_of("stays"));
+    assert_eq!(next(&mut stays).await, release_notification("stays"));
 }
 
 each_adapter!(resp3 notifications_are_received_over_a_unix_socket);
@@ -279,7 +295,7 @@ async fn notifications_are_received_over_a_unix_socket(adapter: Adapter) {
     let mut notifications = node.subscribe_to(&resource("r"), None).await.unwrap();
     node.notify(&resource("r")).await.unwrap();
     assert!(
-        timeout(PATIENCE, notifications.next())
+        timeout(TEST_TIMEOUT, notifications.next())
             .await
             .unwrap()
             .is_some()
@@ -297,12 +313,12 @@ async fn a_subscriber_renews_its_flag_and_ends_if_it_cannot(adapter: Adapter) {
     let stream = node.subscribe_to(&resource("r"), None).await.unwrap();
     assert!(server.cmd::<bool>(&["DEL", FLAG]).unwrap());
     // Meanwhile, the stream is not polled.
-    until(PATIENCE, async || {
+    until(TEST_TIMEOUT, async || {
         (1..=10_000).contains(&server.cmd::<i64>(&["PTTL", FLAG]).unwrap())
     })
     .await;
     server.fill_memory().unwrap();
-    assert_eq!(timeout(PATIENCE, stream.count()).await.unwrap(), 0);
+    assert_eq!(timeout(TEST_TIMEOUT, stream.count()).await.unwrap(), 0);
 }
 
 each_adapter!(
@@ -316,5 +332,5 @@ async fn the_flag_of_a_dropped_subscription_expires(adapter: Adapter) {
     let stream = node.subscribe_to(&resource("r"), None).await.unwrap();
     assert_eq!(keys(), 1);
     drop(stream);
-    until(PATIENCE, async || keys() == 0).await;
+    until(TEST_TIMEOUT, async || keys() == 0).await;
 }

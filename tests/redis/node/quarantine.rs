@@ -9,7 +9,7 @@ use redlock_core::{
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
+    adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::{Options, Server},
 };
@@ -64,7 +64,7 @@ fn is_quarantined(error: &NodeError) -> bool {
 
 /// Whether the quarantine has started within the last minute.
 fn has_just_begun(error: &NodeError) -> bool {
-    error.quarantine().unwrap() > Duration::from_millis(HOUR) - PATIENCE
+    error.quarantine().unwrap() > Duration::from_millis(HOUR) - TEST_TIMEOUT
 }
 
 each_adapter!(a_reservation_cannot_be_claimed_in_quarantine);
@@ -129,7 +129,7 @@ async fn a_server_votes_after_its_quarantine(adapter: Adapter) {
     let error = node.acquire(&name, &mine, ttl(900)).await.unwrap_err();
     assert!(is_quarantined(&error), "{error}");
     let left = error.quarantine().unwrap();
-    until(PATIENCE, async || {
+    until(TEST_TIMEOUT, async || {
         node.acquire(&name, &mine, ttl(900)).await.is_ok()
     })
     .await;
@@ -140,7 +140,7 @@ async fn a_server_votes_after_its_quarantine(adapter: Adapter) {
         waited + reading >= left && waited >= Duration::from_millis(900),
         "{waited:?} {left:?}"
     );
-    until(PATIENCE, async || other.check().await.is_ok()).await;
+    until(TEST_TIMEOUT, async || other.check().await.is_ok()).await;
 }
 
 each_adapter!(a_restart_an_emptied_and_a_replaced_server_start_a_quarantine);
@@ -177,7 +177,7 @@ async fn a_restart_an_emptied_and_a_replaced_server_start_a_quarantine(adapter: 
     assert!(takes(&node, "before").await.is_ok());
     server.restart().unwrap();
     // The restart starts a quarantine for existing nodes and for new ones.
-    until(PATIENCE, || async {
+    until(TEST_TIMEOUT, || async {
         takes(&node, "r")
             .await
             .is_err_and(|error| error.kind() == FailureKind::Quarantined)
@@ -300,7 +300,7 @@ async fn a_quarantine_needs_permission_for_info(adapter: Adapter) {
         .start()
         .unwrap();
     end_quarantine(&server);
-    let url = server.url_of("poor").unwrap();
+    let url = server.url_for("poor").unwrap();
     let node = adapter.open(&url);
     node.check().await.unwrap();
     assert!(takes(&node, "trusted").await.is_ok());

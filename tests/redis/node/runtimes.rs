@@ -7,7 +7,7 @@ use redlock_testkit::NodeExt;
 use redlocks_tests::{Adapter, each_adapter, server::Server};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::support::{HOUR, poll_and_drop, resource, token, ttl, votes};
+use crate::support::{HOUR, grants_lock, poll_and_drop, resource, token, ttl};
 
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
@@ -19,7 +19,7 @@ fn a_node_reconnects_after_its_runtime_has_ended(adapter: Adapter) {
     let node = adapter.node(&server);
     for _ in 0..3 {
         assert!(
-            runtime().block_on(votes(&node)),
+            runtime().block_on(grants_lock(&node)),
             "the node does not vote in a new runtime"
         );
     }
@@ -61,7 +61,7 @@ fn without_a_runtime_requests_fail(adapter: Adapter) {
     let server = Server::start().unwrap();
     let new = adapter.node(&server);
     let used = adapter.node(&server);
-    assert!(runtime().block_on(votes(&used)));
+    assert!(runtime().block_on(grants_lock(&used)));
     for node in [new, used] {
         let error = futures::executor::block_on(node.inspect(&resource("r"))).unwrap_err();
         assert_eq!(error.kind(), FailureKind::Other);
@@ -80,7 +80,7 @@ fn a_runtime_that_ends_while_connecting_delays_no_other(adapter: Adapter) {
         assert!(!poll_and_drop(abandoned.inspect(&resource("r")), 1).await);
     });
     drop(first);
-    assert!(runtime().block_on(votes(&node)));
+    assert!(runtime().block_on(grants_lock(&node)));
 }
 
 each_adapter!(sync a_request_fails_while_the_runtime_that_connects_is_not_running);

@@ -9,12 +9,12 @@ use redlock_testkit::NodeExt;
 use redlocks::redis_rs::RedisNode;
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, any_node, clients::fred_config, patient},
+    adapter::{AnyNode, any_node, clients::fred_config, with_test_timeouts},
     each_adapter,
-    server::{Answer, FakeServer, Options, Server},
+    server::{FakeReply, FakeServer, Options, Server},
 };
 
-use crate::support::{HOUR, resource, token, ttl, votes};
+use crate::support::{HOUR, grants_lock, resource, token, ttl};
 
 const SECRET: &str = "pa%2Fs3%40w0rd%3A%23";
 
@@ -39,7 +39,7 @@ fn shown(error: &dyn Error) -> String {
 
 /// A node from settings of the client library, with this password.
 fn configured(adapter: Adapter, server: &Server, password: &str) -> AnyNode {
-    patient(match adapter {
+    with_test_timeouts(match adapter {
         Adapter::RedisRs(_) => {
             let url = format!("redis://127.0.0.1:{}", server.port());
             let info = url.into_connection_info().unwrap();
@@ -65,7 +65,7 @@ async fn errors_and_debug_output_do_not_show_the_password(adapter: Adapter) {
         adapter.open(&wrong),
         configured(adapter, &server, DECODED),
     ];
-    assert!(votes(&nodes[0]).await && votes(&nodes[2]).await);
+    assert!(grants_lock(&nodes[0]).await && grants_lock(&nodes[2]).await);
     hidden(&shown(&nodes[1].inspect(&resource("r")).await.unwrap_err()));
     server.kill();
     for node in &nodes {
@@ -80,9 +80,9 @@ each_adapter!(a_server_that_repeats_the_login_does_not_reveal_it);
 async fn a_server_that_repeats_the_login_does_not_reveal_it(adapter: Adapter) {
     let server = Options::new().password("w0rd").start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
-    for answer in [Answer::QuotedArguments, Answer::PlainArguments] {
+    for answer in [FakeReply::QuotedArguments, FakeReply::PlainArguments] {
         for command in ["AUTH", "HELLO"] {
-            fake.answer(command, answer);
+            fake.set_reply(command, answer);
         }
         for protocol in ["resp2", "resp3"] {
             let node = adapter.open(&format!("{}?protocol={protocol}", fake.url()));
@@ -121,11 +121,11 @@ async fn errors_never_show_a_token(adapter: Adapter) {
         Vote::granted()
     );
     for (answer, beginning) in [
-        (Answer::QuotedArguments, "unknown command"),
-        (Answer::PlainArguments, "cannot run"),
+        (FakeReply::QuotedArguments, "unknown command"),
+        (FakeReply::PlainArguments, "cannot run"),
     ] {
         for command in ["SET", "EVAL", "EVALSHA"] {
-            fake.answer(command, answer);
+            fake.set_reply(command, answer);
         }
         for error in [
             node.acquire(&name, &secret, ttl(HOUR)).await.unwrap_err(),

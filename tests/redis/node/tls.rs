@@ -3,10 +3,10 @@
 use futures::StreamExt;
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode};
 use redlock_testkit::NodeExt;
-use redlocks_tests::{Adapter, adapter::PATIENCE, each_adapter, server::Options};
+use redlocks_tests::{Adapter, adapter::TEST_TIMEOUT, each_adapter, server::Options};
 use tokio::time::timeout;
 
-use crate::support::{RETURN, resource, until, votes};
+use crate::support::{RECOVERY_TIMEOUT, grants_lock, resource, until};
 
 each_adapter!(an_untrusted_certificate_is_an_error);
 async fn an_untrusted_certificate_is_an_error(adapter: Adapter) {
@@ -30,26 +30,26 @@ async fn a_node_with_tls_votes_and_receives_notifications_also_after_a_restart(a
     let node = adapter.node(&server);
     assert_eq!(node.label(), format!("127.0.0.1:{}", server.port()));
     assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     assert!(node.info().server_id().is_some());
     let name = resource("r");
     let mut notifications = node.subscribe_to(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     assert!(
-        timeout(PATIENCE, notifications.next())
+        timeout(TEST_TIMEOUT, notifications.next())
             .await
             .unwrap()
             .is_some()
     );
     server.restart().unwrap();
     assert!(
-        timeout(PATIENCE, notifications.next())
+        timeout(TEST_TIMEOUT, notifications.next())
             .await
             .unwrap()
             .is_none()
     );
-    until(RETURN, || votes(&node)).await;
-    until(RETURN, || async {
+    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+    until(RECOVERY_TIMEOUT, || async {
         node.subscribe_to(&name, None).await.is_ok()
     })
     .await;

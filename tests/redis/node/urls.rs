@@ -4,12 +4,12 @@ use redlock_core::LockNode;
 use redlocks::{adapter::UrlProblem, redis_rs::RedisNode};
 use redlocks_tests::{
     Adapter,
-    adapter::PATIENCE,
+    adapter::TEST_TIMEOUT,
     each_adapter,
     server::{Options, Server},
 };
 
-use crate::support::{expect_problem, until, votes};
+use crate::support::{assert_url_problem, grants_lock, until};
 
 fn label(adapter: Adapter, url: &str) -> String {
     adapter.try_open(url).unwrap().label().to_owned()
@@ -51,7 +51,7 @@ fn errors_name_the_problem_but_do_not_show_the_url(adapter: Adapter) {
         #[cfg(unix)]
         ("unix:///path?db=secret", UrlProblem::SocketPath),
     ] {
-        expect_problem(url, adapter.try_open(url).unwrap_err(), problem);
+        assert_url_problem(url, adapter.try_open(url).unwrap_err(), problem);
     }
 }
 
@@ -64,7 +64,7 @@ async fn a_url_with_a_user_but_no_password_selects_this_user(adapter: Adapter) {
         ])
         .unwrap();
     let node = adapter.open(&format!("redis://free@127.0.0.1:{}", server.port()));
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();
     assert!(clients.contains(" user=free "), "{clients}");
 }
@@ -73,7 +73,7 @@ each_adapter!(sync urls_with_tls_have_the_same_labels);
 fn urls_with_tls_have_the_same_labels(adapter: Adapter) {
     assert_eq!(label(adapter, "rediss://u:secret@h/1"), "h:6379/1");
     let url = "rediss://h/#secret";
-    expect_problem(
+    assert_url_problem(
         url,
         adapter.try_open(url).unwrap_err(),
         UrlProblem::Fragment,
@@ -128,7 +128,7 @@ async fn a_url_can_name_a_socket_a_user_a_database_and_the_protocol(adapter: Ada
     ] {
         let node = adapter.open(&url);
         assert_eq!(node.label(), label);
-        assert!(votes(&node).await, "{url}");
+        assert!(grants_lock(&node).await, "{url}");
         let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();
         let ours = clients
             .lines()
@@ -146,7 +146,7 @@ async fn a_url_can_name_a_socket_a_user_a_database_and_the_protocol(adapter: Ada
             "{url}: {ours}"
         );
         drop(node);
-        until(PATIENCE, || async {
+        until(TEST_TIMEOUT, || async {
             server.connections().unwrap().is_empty()
         })
         .await;

@@ -9,7 +9,7 @@ mod tls;
 use redis::{AsyncConnectionConfig, aio::MultiplexedConnection};
 use redlocks::redis_rs::RedisNode;
 use redlocks_tests::{
-    adapter::{clients::redis_client, install_crypto_provider, patient},
+    adapter::{clients::redis_client, install_crypto_provider, with_test_timeouts},
     server::Server,
 };
 
@@ -20,7 +20,7 @@ fn node(server: &Server) -> RedisNode {
 /// A node with timeouts that are long enough for a busy machine.
 fn open(url: &str) -> RedisNode {
     install_crypto_provider();
-    patient(RedisNode::open(url).unwrap())
+    with_test_timeouts(RedisNode::open(url).unwrap())
 }
 
 /// A connection without timeouts.

@@ -7,12 +7,12 @@ use redlock_core::{Capability, Delivery, FailureKind, LockNode};
 use redlock_testkit::NodeExt;
 use redlocks::redis_rs::RedisNode;
 use redlocks_tests::{
-    adapter::{PATIENCE, clients::redis_client, patient},
-    server::{Answer, FakeServer, Options, Proxy, Server},
+    adapter::{TEST_TIMEOUT, clients::redis_client, with_test_timeouts},
+    server::{FakeReply, FakeServer, Options, Proxy, Server},
 };
 use tokio::time::timeout;
 
-use crate::support::{resource, restart_costs_no_vote, votes};
+use crate::support::{assert_grants_after_restart, grants_lock, resource};
 
 /// A pool without timeouts.
 fn pool(url: &str) -> Pool {
@@ -26,7 +26,7 @@ fn pool(url: &str) -> Pool {
 }
 
 fn node(pool: Pool) -> RedisNode {
-    patient(RedisNode::new(pool).unwrap())
+    with_test_timeouts(RedisNode::new(pool).unwrap())
 }
 
 #[tokio::test]
@@ -35,7 +35,7 @@ async fn concurrent_requests_share_one_connection_outside_the_pool() {
     let pool = pool(&server.url());
     let node = node(pool.clone());
     assert!(
-        join_all((0..200).map(|_| votes(&node)))
+        join_all((0..200).map(|_| grants_lock(&node)))
             .await
             .into_iter()
             .all(|vote| vote)
@@ -59,7 +59,7 @@ async fn a_pool_needs_a_client_for_notifications() {
     let mut notifications = node.subscribe_to(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     assert!(
-        timeout(PATIENCE, notifications.next())
+        timeout(TEST_TIMEOUT, notifications.next())
             .await
             .unwrap()
             .is_some()
@@ -73,8 +73,8 @@ async fn a_node_that_cannot_subscribe_notifies_the_waiters_of_other_processes() 
     let mut notifications = other.subscribe_to(&resource("r"), None).await.unwrap();
     let builder = redlock_core::Redlock::builder().node(node(pool(&server.url())));
     let redlock = builder
-        .ttl(10 * PATIENCE)
-        .node_timeout(PATIENCE)
+        .ttl(10 * TEST_TIMEOUT)
+        .node_timeout(TEST_TIMEOUT)
         .build()
         .unwrap();
     assert!(
@@ -87,7 +87,7 @@ async fn a_node_that_cannot_subscribe_notifies_the_waiters_of_other_processes() 
             .is_released()
     );
     assert!(
-        timeout(PATIENCE, notifications.next())
+        timeout(TEST_TIMEOUT, notifications.next())
             .await
             .unwrap()
             .is_some()
@@ -101,19 +101,19 @@ async fn a_pool_with_connections_to_a_former_master_costs_one_request() {
     let pool = pool(&proxy.url());
     drop(join_all((0..4).map(|_| pool.get())).await);
     let node = node(pool);
-    assert!(votes(&node).await);
-    proxy.lead_to(&servers[1]);
+    assert!(grants_lock(&node).await);
+    proxy.redirect_to(&servers[1]);
     servers[0].make_read_only().unwrap();
-    assert!(!votes(&node).await);
-    assert!(votes(&node).await);
+    assert!(!grants_lock(&node).await);
+    assert!(grants_lock(&node).await);
 }
 
 #[tokio::test]
 async fn a_restart_between_two_requests_costs_no_vote() {
     let server = Server::start().unwrap();
     let node = node(pool(&server.url()));
-    assert!(votes(&node).await);
-    restart_costs_no_vote(&node, server).await;
+    assert!(grants_lock(&node).await);
+    assert_grants_after_restart(&node, server).await;
 }
 
 #[tokio::test]
@@ -131,8 +131,8 @@ async fn a_wrong_password_is_a_configuration_error() {
 async fn the_password_of_a_pool_is_not_shown_although_the_node_does_not_know_it() {
     let server = Options::new().password("w0rd").start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
-    for answer in [Answer::QuotedArguments, Answer::PlainArguments] {
-        fake.answer("", answer);
+    for answer in [FakeReply::QuotedArguments, FakeReply::PlainArguments] {
+        fake.set_reply("", answer);
         for protocol in ["resp2", "resp3"] {
             let node = node(pool(&format!("{}?protocol={protocol}", fake.url())));
             let error = node.check().await.unwrap_err();

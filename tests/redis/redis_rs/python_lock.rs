@@ -12,7 +12,7 @@ use redlock_core::{Capability, FailureKind, KeyState, LockNode, Redlock, Refusal
 use redlock_testkit::NodeExt;
 use redlocks::redis_rs::PythonLockNode;
 use redlocks_tests::{
-    adapter::PATIENCE,
+    adapter::TEST_TIMEOUT,
     server::{Options, Server},
 };
 use tokio::time::timeout;
@@ -48,7 +48,7 @@ async fn blocked_client(server: &Server) -> tokio::task::JoinHandle<bool> {
             .query_async::<(String, String)>(&mut connection);
         woken.await.unwrap() == ("lock-signal:r".into(), "1".into())
     });
-    until(PATIENCE, async || blocked(server) > before).await;
+    until(TEST_TIMEOUT, async || blocked(server) > before).await;
     waiting
 }
 
@@ -105,7 +105,7 @@ async fn each_release_leaves_one_signal_for_its_lifetime() {
         let first_start = Instant::now();
         loop {
             assert!(
-                first_start.elapsed() < PATIENCE,
+                first_start.elapsed() < TEST_TIMEOUT,
                 "no round was faster than {lifetime:?}"
             );
             take(node, "mine").await;
@@ -122,7 +122,7 @@ async fn each_release_leaves_one_signal_for_its_lifetime() {
             }
         }
     }
-    until(PATIENCE, async || server.keys().unwrap().is_empty()).await;
+    until(TEST_TIMEOUT, async || server.keys().unwrap().is_empty()).await;
 }
 
 #[tokio::test]
@@ -155,7 +155,7 @@ async fn a_release_without_notification_still_wakes_blocked_clients() {
             .unwrap(),
         Vote::granted()
     );
-    assert!(timeout(PATIENCE, other).await.unwrap().unwrap());
+    assert!(timeout(TEST_TIMEOUT, other).await.unwrap().unwrap());
 }
 
 #[tokio::test]
@@ -168,7 +168,7 @@ async fn reset_releases_any_lock_and_wakes_one_waiter() {
         node.reset(&resource("r")).await.unwrap(),
         Some(token("theirs"))
     );
-    assert!(timeout(PATIENCE, other).await.unwrap().unwrap());
+    assert!(timeout(TEST_TIMEOUT, other).await.unwrap().unwrap());
     assert_eq!(signals(&server), 0);
     assert_eq!(node.reset(&resource("r")).await.unwrap(), None);
     assert_eq!(signals(&server), 1, "there is no signal");
@@ -265,7 +265,7 @@ async fn without_permission_for_signals_locks_can_be_released() {
         .start()
         .unwrap();
     for user in ["signal", "push", "end", "enough"] {
-        let node = open(&server.url_of(user).unwrap()).signal_ttl(ttl(HOUR));
+        let node = open(&server.url_for(user).unwrap()).signal_ttl(ttl(HOUR));
         take(&node, "mine").await;
         if user == "end" {
             server
@@ -286,7 +286,7 @@ fn redlock(server: &Server) -> Redlock {
     let redlock = Redlock::builder().node(node(server));
     redlock
         .ttl(Duration::from_millis(HOUR))
-        .node_timeout(PATIENCE)
+        .node_timeout(TEST_TIMEOUT)
         .build()
         .unwrap()
 }
@@ -297,8 +297,8 @@ async fn a_redlock_polls_until_a_lock_without_an_expiry_is_released() {
     assert!(!node(&server).info().supports(Capability::Notifications));
     let lock = redlock(&server).lock("r");
     server.cmd::<()>(&["SET", "lock:r", "theirs"]).unwrap();
-    let waiting = tokio::spawn(async move { lock.timeout(PATIENCE).await });
-    until(PATIENCE, async || server.calls("set").unwrap() > 2).await;
+    let waiting = tokio::spawn(async move { lock.timeout(TEST_TIMEOUT).await });
+    until(TEST_TIMEOUT, async || server.calls("set").unwrap() > 2).await;
     assert!(!waiting.is_finished());
     server.cmd::<()>(&["DEL", "lock:r"]).unwrap();
     waiting.await.unwrap().unwrap().release().await;
@@ -312,7 +312,7 @@ async fn a_redlock_acquires_a_lock_that_has_expired() {
     server
         .cmd::<()>(&["SET", "lock:r", "theirs", "PX", "1500"])
         .unwrap();
-    let guard = lock.clone().timeout(PATIENCE).await.unwrap();
+    let guard = lock.clone().timeout(TEST_TIMEOUT).await.unwrap();
     guard.release().await;
     assert_eq!(signals(&server), 1);
 }

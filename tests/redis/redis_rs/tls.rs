@@ -5,11 +5,11 @@ use std::{env, process::Command};
 use futures::StreamExt;
 use redlock_testkit::NodeExt;
 use redlocks::{adapter::UrlProblem, redis_rs::RedisNode};
-use redlocks_tests::{adapter::PATIENCE, server::Options};
+use redlocks_tests::{adapter::TEST_TIMEOUT, server::Options};
 use tokio::time::timeout;
 
 use super::open;
-use crate::support::{expect_problem, resource, votes};
+use crate::support::{assert_url_problem, grants_lock, resource};
 
 #[test]
 fn a_url_without_verification_of_the_certificate_is_invalid() {
@@ -17,7 +17,7 @@ fn a_url_without_verification_of_the_certificate_is_invalid() {
         "rediss://:secret@h/#insecure",
         "valkeys://:secret@h/1#insecure",
     ] {
-        expect_problem(url, RedisNode::open(url).unwrap_err(), UrlProblem::Insecure);
+        assert_url_problem(url, RedisNode::open(url).unwrap_err(), UrlProblem::Insecure);
     }
 }
 
@@ -43,11 +43,11 @@ async fn a_url_uses_the_certificates_of_the_system() {
     };
     let node = open(&url);
     let name = resource("r");
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     let mut notifications = node.subscribe_to(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     assert!(
-        timeout(PATIENCE, notifications.next())
+        timeout(TEST_TIMEOUT, notifications.next())
             .await
             .unwrap()
             .is_some()

@@ -6,12 +6,12 @@ use redlock_core::{Delivery, FailureKind, KeyState, LockNode, Vote};
 use redlock_testkit::NodeExt;
 use redlocks::fred::FredNode;
 use redlocks_tests::{
-    adapter::{PATIENCE, patient, sentinel_url},
+    adapter::{TEST_TIMEOUT, sentinel_url, with_test_timeouts},
     server::{Options, Sentinel},
 };
 use tokio::task::spawn_blocking;
 
-use crate::support::{HOUR, RETURN, exists, resource, token, ttl, until, votes};
+use crate::support::{HOUR, RECOVERY_TIMEOUT, exists, grants_lock, resource, token, ttl, until};
 
 /// Starts a master with a password, and a sentinel with another one.
 async fn start_with_passwords(replicas: usize, password: Option<&str>) -> Sentinel {
@@ -29,7 +29,7 @@ async fn start_with_passwords(replicas: usize, password: Option<&str>) -> Sentin
 
 /// The node for the master of these sentinels.
 fn open_master(sentinels: &[&str]) -> FredNode {
-    patient(with_login(Sentinel::NAME, sentinels))
+    with_test_timeouts(with_login(Sentinel::NAME, sentinels))
 }
 
 /// A node with the password of the master, and the default timeouts.
@@ -53,13 +53,13 @@ async fn after_a_failover_the_new_master_votes() {
     // The first sentinel is unreachable.
     let node = open_master(&[&at_port(&deployment, NOWHERE), &deployment.urls()[0]]);
     assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     assert_eq!(deployment.master().unwrap().calls("set").unwrap(), 1);
     let before = node.info().server_id();
     assert!(before.is_some());
 
     deployment.master_mut().unwrap().kill();
-    assert!(!votes(&node).await);
+    assert!(!grants_lock(&node).await);
     let deployment = spawn_blocking(move || {
         let former = deployment.servers()[0].port();
         deployment.wait_for_promotion(former).unwrap();
@@ -67,7 +67,7 @@ async fn after_a_failover_the_new_master_votes() {
     });
     let deployment = deployment.await.unwrap();
     let replica = deployment.master().unwrap();
-    until(RETURN, || votes(&node)).await;
+    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     assert_ne!(node.info().server_id(), before);
     let name = resource("r");
     let mine = token("mine");
@@ -103,13 +103,14 @@ async fn unreachable_sentinels_and_unknown_names_are_errors() {
     let deployment = start_with_passwords(0, Some("s-secret")).await;
     let sentinel = &*deployment.urls()[0];
     let node = open_master(&[sentinel]);
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     // The master needs a password.
-    let anonymous = patient(FredNode::open(sentinel_url(Sentinel::NAME, &[sentinel])).unwrap());
+    let anonymous =
+        with_test_timeouts(FredNode::open(sentinel_url(Sentinel::NAME, &[sentinel])).unwrap());
     let error = anonymous.inspect(&resource("r")).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-    let unknown = patient(with_login("other", &[sentinel]));
+    let unknown = with_test_timeouts(with_login("other", &[sentinel]));
     let alone = open_master(&[&at_port(&deployment, NOWHERE)]);
     for (node, kind) in [
         (unknown, FailureKind::Rejected),
@@ -121,7 +122,7 @@ async fn unreachable_sentinels_and_unknown_names_are_errors() {
     }
     drop(node);
     let master = deployment.master().unwrap();
-    until(PATIENCE, || async {
+    until(TEST_TIMEOUT, || async {
         master.connections().unwrap().len() <= OF_THE_SENTINEL
     })
     .await;
@@ -141,7 +142,7 @@ async fn the_master_is_found_although_a_sentinel_hangs() {
         ];
         // Keep the short default timeouts, so that the node soon gives up on the silent sentinel.
         let node = with_login(Sentinel::NAME, &urls);
-        until(RETURN, || votes(&node)).await;
+        until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     }
 }
 

@@ -10,21 +10,22 @@ use redlock_core::{FailureKind, LockNode, RestartPolicy, Vote};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
+    adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::{Sentinel, Server},
 };
 use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::support::{
-    HOUR, RETURN, exists, resource, subscribe_with_retries, token, ttl, until, votes,
+    HOUR, RECOVERY_TIMEOUT, exists, grants_lock, resource, subscribe_with_retries, token, ttl,
+    until,
 };
 
 each_adapter!(after_a_failover_the_promoted_replica_votes);
 async fn after_a_failover_the_promoted_replica_votes(adapter: Adapter) {
     let mut deployment = Sentinel::start(1, 3).unwrap();
     let node = adapter.sentinel(&deployment);
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     let before = node.info().server_id();
     assert!(before.is_some());
     // The node sends no requests during the failover.
@@ -33,7 +34,7 @@ async fn after_a_failover_the_promoted_replica_votes(adapter: Adapter) {
         deployment
     });
     let deployment = deployment.await.unwrap();
-    until(RETURN, || votes(&node)).await;
+    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     assert_ne!(node.info().server_id(), before);
     let name = resource("after");
     node.acquire(&name, &token("mine"), ttl(HOUR))
@@ -46,11 +47,11 @@ async fn after_a_failover_the_promoted_replica_votes(adapter: Adapter) {
 async fn votes_after(node: &AnyNode, event: impl FnOnce() + Send + 'static) {
     let happens = spawn_blocking(event);
     while !happens.is_finished() {
-        votes(node).await;
+        grants_lock(node).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     happens.await.unwrap();
-    until(RETURN, || votes(node)).await;
+    until(RECOVERY_TIMEOUT, || grants_lock(node)).await;
 }
 
 each_adapter!(after_a_promotion_the_node_leaves_a_master_that_hangs);
@@ -60,7 +61,7 @@ async fn after_a_promotion_the_node_leaves_a_master_that_hangs(adapter: Adapter)
     let node = adapter
         .sentinel(&deployment)
         .response_timeout(Duration::from_millis(500));
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     let before = node.info().server_id();
     let hangs = Arc::clone(&deployment);
     votes_after(&node, move || {
@@ -80,7 +81,7 @@ async fn the_node_leaves_a_former_master_that_still_grants_locks(adapter: Adapte
             .unwrap(),
     );
     let node = adapter.sentinel(&deployment);
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     let before = node.info().server_id();
     let demotes = Arc::clone(&deployment);
     votes_after(&node, move || {
@@ -92,7 +93,7 @@ async fn the_node_leaves_a_former_master_that_still_grants_locks(adapter: Adapte
     // The node must follow the sentinels' message. After about ten seconds, its periodic query or
     // the demotion of the former master would move it too.
     until(Duration::from_secs(5), || async {
-        votes(&node).await && node.info().server_id() != before
+        grants_lock(&node).await && node.info().server_id() != before
     })
     .await;
 }
@@ -103,7 +104,7 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept(adapter: Adapt
     let node = adapter
         .sentinel(&deployment)
         .response_timeout(Duration::from_millis(50));
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     let master = deployment.master().unwrap();
     let connections = || -> Vec<u64> {
         let clients: String = master.cmd(&["CLIENT", "LIST", "TYPE", "normal"]).unwrap();
@@ -123,8 +124,8 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept(adapter: Adapt
     assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
     // Wait long enough for an unwanted reconnect to show up.
     tokio::time::sleep(Duration::from_millis(400)).await;
-    master.cont();
-    until(PATIENCE, || votes(&node)).await;
+    master.resume();
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     assert!(
         !exists(master, "r"),
         "the release was executed before its acquire"
@@ -140,12 +141,12 @@ async fn the_master_is_found_although_sentinels_hang_or_are_dead(adapter: Adapte
     deployment.sentinels()[1].kill();
     for _ in 0..3 {
         let node = adapter.sentinel(&deployment);
-        until(RETURN, || votes(&node)).await;
+        until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     }
     // Now fewer than half of the sentinels answer, so the lookup waits two seconds for the others.
     deployment.sentinels()[2].stop();
     let node = adapter.sentinel(&deployment);
-    until(RETURN, || votes(&node)).await;
+    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
 }
 
 each_adapter!(dropping_the_node_closes_its_connections_to_sentinels);
@@ -156,10 +157,10 @@ async fn dropping_the_node_closes_its_connections_to_sentinels(adapter: Adapter)
     let clients = || -> String { sentinel.cmd(&["CLIENT", "LIST"]).unwrap() };
     let count = |field| clients().matches(field).count();
     let connections = || [count("cmd=sentinel"), count(" sub=1 ")];
-    until(PATIENCE, || votes(&node)).await;
-    until(PATIENCE, async || connections() == [1, 1]).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    until(TEST_TIMEOUT, async || connections() == [1, 1]).await;
     drop(node);
-    until(PATIENCE, async || connections() == [0, 0]).await;
+    until(TEST_TIMEOUT, async || connections() == [0, 0]).await;
 }
 
 each_adapter!(waiters_open_no_further_connections_to_sentinels);
@@ -174,7 +175,7 @@ async fn waiters_open_no_further_connections_to_sentinels(adapter: Adapter) {
         sentinel.cmd::<u64>(&["CLIENT", "ID"]).unwrap() - own
     };
     let before = opened();
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     for _ in 0..3 {
         drop(subscribe_with_retries(&node, "r").await);
         // The node closes its unused subscription to the master in this time.
@@ -211,7 +212,7 @@ async fn after_a_switch_subscriptions_move_to_the_new_master(adapter: Adapter) {
     // Both nodes subscribe, but only `active` also sends requests.
     let active = adapter.sentinel(&deployment);
     let passive = adapter.sentinel(&deployment);
-    until(PATIENCE, || votes(&active)).await;
+    until(TEST_TIMEOUT, || grants_lock(&active)).await;
     let name = resource("r");
     let mut all = [
         subscribe_with_retries(&active, "r").await,
@@ -225,18 +226,21 @@ async fn after_a_switch_subscriptions_move_to_the_new_master(adapter: Adapter) {
     });
     switched.await.unwrap();
     for notifications in &mut all {
-        assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
+        assert_eq!(
+            timeout(TEST_TIMEOUT, notifications.next()).await.unwrap(),
+            None
+        );
     }
     for node in [&active, &passive] {
         // A new connection for commands may end the subscriptions again.
-        until(PATIENCE, || votes(node)).await;
+        until(TEST_TIMEOUT, || grants_lock(node)).await;
         let mut notifications = subscribe_with_retries(node, "r").await;
         let master = deployment.master().unwrap();
         let channels: Vec<String> = master.cmd(&["PUBSUB", "CHANNELS", "redlocks:*"]).unwrap();
         assert_eq!(channels.len(), 1);
         node.notify(&name).await.unwrap();
         assert!(
-            timeout(PATIENCE, notifications.next())
+            timeout(TEST_TIMEOUT, notifications.next())
                 .await
                 .unwrap()
                 .is_some()
@@ -269,10 +273,13 @@ async fn subscriptions_to_a_healthy_former_master_end(adapter: Adapter) {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(6)).await;
     tokio::time::resume();
-    assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
+    assert_eq!(
+        timeout(TEST_TIMEOUT, notifications.next()).await.unwrap(),
+        None
+    );
     // A waiter makes an attempt before it subscribes again.
-    until(PATIENCE, async || {
-        votes(&node).await && other.calls("set").unwrap() > 0
+    until(TEST_TIMEOUT, async || {
+        grants_lock(&node).await && other.calls("set").unwrap() > 0
     })
     .await;
     let mut notifications = subscribe_with_retries(&node, "r").await;
@@ -280,7 +287,7 @@ async fn subscriptions_to_a_healthy_former_master_end(adapter: Adapter) {
         .cmd::<()>(&["PUBLISH", "redlocks:released:{r}", "-"])
         .unwrap();
     assert!(
-        timeout(PATIENCE, notifications.next())
+        timeout(TEST_TIMEOUT, notifications.next())
             .await
             .unwrap()
             .is_some()
@@ -292,7 +299,7 @@ async fn start(adapter: Adapter) -> (Arc<Sentinel>, AnyNode) {
         .await
         .unwrap();
     let node = adapter.sentinel(&deployment);
-    until(PATIENCE, || votes(&node)).await;
+    until(TEST_TIMEOUT, || grants_lock(&node)).await;
     (Arc::new(deployment), node)
 }
 
@@ -311,9 +318,12 @@ async fn subscriptions_end_with_the_master_and_continue_with_the_next(adapter: A
         master.stop();
         hangs.wait_for_promotion(master.port()).unwrap();
     });
-    assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
+    assert_eq!(
+        timeout(TEST_TIMEOUT, notifications.next()).await.unwrap(),
+        None
+    );
     happens.await.unwrap();
-    until(PATIENCE, || async {
+    until(TEST_TIMEOUT, || async {
         let Ok(mut notifications) = node.subscribe_to(&name, None).await else {
             return false;
         };
@@ -321,7 +331,7 @@ async fn subscriptions_end_with_the_master_and_continue_with_the_next(adapter: A
             return false;
         };
         node.release_and_notify(&name, &mine).await.is_ok()
-            && timeout(PATIENCE, notifications.next())
+            && timeout(TEST_TIMEOUT, notifications.next())
                 .await
                 .unwrap()
                 .is_some()
@@ -346,14 +356,14 @@ async fn with_a_quarantine_a_promoted_replica_waits_for_lost_locks(adapter: Adap
         .sentinel(&deployment)
         .restart_policy(policy)
         .unwrap();
-    until(PATIENCE, async || cautious.check().await.is_ok()).await;
+    until(TEST_TIMEOUT, async || cautious.check().await.is_ok()).await;
 
     let [given, kept] = ["given", "kept"].map(resource);
     let mine = token("mine");
     let theirs = token("theirs");
     let taken = Instant::now();
     for (node, name) in [(&trusting, &given), (&cautious, &kept)] {
-        until(PATIENCE, async || {
+        until(TEST_TIMEOUT, async || {
             node.acquire(name, &mine, max_ttl).await.is_ok()
         })
         .await;
@@ -373,7 +383,7 @@ async fn with_a_quarantine_a_promoted_replica_waits_for_lost_locks(adapter: Adap
             Ok(Vote::Granted { .. })
         )
     };
-    until(PATIENCE, granted).await;
+    until(TEST_TIMEOUT, granted).await;
     let mut quarantined = 0;
     loop {
         match cautious.acquire(&kept, &theirs, max_ttl).await {
@@ -387,7 +397,7 @@ async fn with_a_quarantine_a_promoted_replica_waits_for_lost_locks(adapter: Adap
             // The node has not found the new master yet.
             Err(_) => {}
         }
-        assert!(taken.elapsed() < 2 * PATIENCE, "the node does not vote");
+        assert!(taken.elapsed() < 2 * TEST_TIMEOUT, "the node does not vote");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let took = taken.elapsed();
@@ -403,7 +413,7 @@ fn delete_on_replica(replica: &Server, keys: &[&str]) {
     for key in keys {
         let since = Instant::now();
         while !exists(replica, key) {
-            assert!(since.elapsed() < PATIENCE, "{key} was not replicated");
+            assert!(since.elapsed() < TEST_TIMEOUT, "{key} was not replicated");
             std::thread::sleep(Duration::from_millis(5));
         }
         replica.cmd::<u64>(&["DEL", key]).unwrap();

@@ -4,14 +4,14 @@ use redlock_core::{Delivery, FailureKind, LockNode};
 use redlock_testkit::NodeExt;
 use redlocks::redis_rs::RedisNode;
 use redlocks_tests::{
-    adapter::{PATIENCE, patient, sentinel_url},
+    adapter::{TEST_TIMEOUT, sentinel_url, with_test_timeouts},
     server::{Options, Sentinel},
 };
 
-use crate::support::{HOUR, RETURN, exists, resource, token, ttl, until, votes};
+use crate::support::{HOUR, RECOVERY_TIMEOUT, exists, grants_lock, resource, token, ttl, until};
 
 fn open(url: &str) -> RedisNode {
-    patient(RedisNode::open(url).unwrap())
+    with_test_timeouts(RedisNode::open(url).unwrap())
 }
 
 fn node(deployment: &Sentinel) -> RedisNode {
@@ -34,7 +34,7 @@ async fn without_sentinels_the_node_is_unreachable() {
         "{error}"
     );
     deployment.sentinels()[0].restart().unwrap();
-    until(RETURN, || votes(&node)).await;
+    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
 
     let unknown = open(&sentinel_url("unknown", &deployment.urls()));
     let error = unknown.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
@@ -50,7 +50,7 @@ async fn sentinels_and_master_have_separate_passwords() {
     let deployment = Sentinel::with(0, 1, &of_servers, &of_sentinels).unwrap();
     let url = sentinel_url(Sentinel::NAME, &deployment.urls()).replace("://", "://:secret@");
     let node = open(&url.replace('?', "/3?"));
-    assert!(votes(&node).await);
+    assert!(grants_lock(&node).await);
     let name = resource("r");
     let mine = token("mine");
     let error = open(&url.replace(":secret@", ":w0rd@"))
@@ -79,13 +79,13 @@ async fn more_than_half_of_the_sentinels_must_name_the_same_master() {
             .await
     };
     // Both checks retry, because a sentinel that answers late on a busy machine is not counted.
-    until(PATIENCE, || async {
+    until(TEST_TIMEOUT, || async {
         acquire(&urls[..2], "tie")
             .await
             .is_err_and(|error| error.to_string().contains("disagree"))
     })
     .await;
-    until(PATIENCE, || async {
+    until(TEST_TIMEOUT, || async {
         acquire(&urls, "r").await.is_ok() && one.master().is_ok_and(|master| exists(master, "r"))
     })
     .await;

@@ -20,7 +20,7 @@ pub(crate) fn name_on(cluster: &Cluster, place: usize) -> String {
     there.next().unwrap()
 }
 
-pub(crate) async fn votes_on(node: &dyn LockNode, name: &str) -> bool {
+pub(crate) async fn grants_lock_on(node: &dyn LockNode, name: &str) -> bool {
     let name = resource(name);
     let mine = token("probe");
     let granted = matches!(

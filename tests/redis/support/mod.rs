@@ -17,7 +17,7 @@ use redlock_testkit::NodeExt;
 use redlocks::adapter::{UrlError, UrlProblem};
 use redlocks_tests::{
     Adapter,
-    adapter::{AnyNode, PATIENCE},
+    adapter::{AnyNode, TEST_TIMEOUT},
     server::{Options, Server},
 };
 
@@ -54,7 +54,7 @@ pub(crate) fn exists(server: &Server, key: &str) -> bool {
 
 /// Checks that an error names this problem, and does not show the parts `secret` and `123` of the
 /// URL.
-pub(crate) fn expect_problem(url: &str, error: impl std::error::Error, problem: UrlProblem) {
+pub(crate) fn assert_url_problem(url: &str, error: impl std::error::Error, problem: UrlProblem) {
     assert_eq!(
         error.to_string(),
         UrlError::from(problem).to_string(),
@@ -67,7 +67,7 @@ pub(crate) fn expect_problem(url: &str, error: impl std::error::Error, problem: 
 }
 
 /// Whether the node grants a lock on a new resource.
-pub(crate) async fn votes(node: &dyn LockNode) -> bool {
+pub(crate) async fn grants_lock(node: &dyn LockNode) -> bool {
     let name = resource(&format!("probe:{:?}", Instant::now()));
     matches!(
         node.acquire(&name, &token("probe"), ttl(HOUR)).await,
@@ -85,7 +85,7 @@ pub(crate) async fn subscribe_with_retries(
     loop {
         match node.subscribe_to(&name, None).await {
             Ok(notifications) => return notifications,
-            Err(error) => assert!(start.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(start.elapsed() < TEST_TIMEOUT, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -119,7 +119,7 @@ pub(crate) async fn poll_and_drop<T>(call: impl Future<Output = T>, polls: usize
 }
 
 /// Restarts the server. The first request after that must succeed.
-pub(crate) async fn restart_costs_no_vote(node: &dyn LockNode, mut server: Server) {
+pub(crate) async fn assert_grants_after_restart(node: &dyn LockNode, mut server: Server) {
     let restarted = tokio::task::spawn_blocking(move || {
         server.restart().unwrap();
         server
@@ -219,8 +219,8 @@ where
 /// The time limit for a node to vote again after an outage.
 ///
 /// A reconnect takes a fraction of a second. A node that waits for its own timeout takes
-/// [`PATIENCE`].
-pub(crate) const RETURN: Duration = Duration::from_secs(20);
+/// [`TEST_TIMEOUT`].
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A TTL in milliseconds that does not end during a test.
 pub(crate) const HOUR: u64 = 3_600_000;
@@ -264,7 +264,7 @@ pub(crate) fn recorded(server: &Server, name: &str, argument: &str) -> Vec<Vec<S
 
 /// Starts more requests than a client library has places, and stops polling them. The node must
 /// still answer another one.
-pub(crate) async fn assert_not_jammed(node: &impl LockNode) {
+pub(crate) async fn assert_unpolled_requests_do_not_block(node: &impl LockNode) {
     let name = resource("r");
     node.inspect(&name).await.unwrap();
     let mut unpolled: Vec<_> = (0..500).map(|_| node.inspect(&name)).collect();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream::BoxStream};
 use redlock_core::{LockNode, NodeError, Notification, Operation, Request, Ticket, Vote};
 use redlock_testkit::NodeExt;
-use redlocks_tests::{adapter::PATIENCE, server::Server};
+use redlocks_tests::{adapter::TEST_TIMEOUT, server::Server};
 use tokio::time::timeout;
 
 use crate::support::{HOUR, resource, token, ttl};
@@ -17,7 +17,7 @@ pub(crate) async fn subscribe(node: &dyn LockNode, name: &str) -> Result<Notific
 }
 
 pub(crate) async fn next(notifications: &mut Notifications) -> Option<Notification> {
-    timeout(PATIENCE, notifications.next()).await.unwrap()
+    timeout(TEST_TIMEOUT, notifications.next()).await.unwrap()
 }
 
 /// Acquires a lock and releases it, both with a ticket that depends on the name. The notification
@@ -43,7 +43,7 @@ fn ticket_of(name: &str) -> Ticket {
 }
 
 /// The notification of this release.
-pub(crate) fn notification_of(name: &str) -> Option<Notification> {
+pub(crate) fn release_notification(name: &str) -> Option<Notification> {
     Some(Notification::new(Some(ticket_of(name))))
 }
 

@@ -12,7 +12,7 @@ use std::{
 
 use redlock_core::{Guard, Redlock, Retry};
 use redlock_testkit::{Network, SimClient, SimCluster, SimRandom, SimRuntime};
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 
 use crate::harness::scripted;
 
@@ -72,7 +72,7 @@ impl CancellationTest {
         let task = async move {
             hold.await;
             guard.release().await;
-            assert!(redlock.flush(FLUSH_LIMIT).await);
+            assert!(redlock.flush(FLUSH_TIMEOUT).await);
         };
         other.spawn(task).unwrap();
         self
@@ -109,7 +109,7 @@ impl CancellationTest {
         self.sim.block_on(async {
             // After this pause, the other client has released the lock.
             self.sim.sleep(30 * MS).await;
-            assert!(self.redlock.flush(FLUSH_LIMIT).await);
+            assert!(self.redlock.flush(FLUSH_TIMEOUT).await);
         });
         let took = self.sim.now().duration_since(start);
         assert!(took < 100 * MS, "cleanup took {took:?}");
@@ -249,7 +249,7 @@ fn a_vote_after_the_release_of_a_lease_expires_with_its_ttl() {
             fixture.sim.block_on(fixture.redlock.release(&lease));
         }
         fixture.sim.advance(100 * MS);
-        assert!(fixture.sim.block_on(fixture.redlock.flush(FLUSH_LIMIT)));
+        assert!(fixture.sim.block_on(fixture.redlock.flush(FLUSH_TIMEOUT)));
         assert!(
             fixture.keys() < 2,
             "seed {seed}: a majority of the nodes has the key"

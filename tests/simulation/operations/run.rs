@@ -14,7 +14,7 @@ use redlock_core::Resource;
 use redlock_testkit::{
     Fault, FaultyNode, RequestKind, SimClient, SimCluster, SimLink, SimRandom, SimRuntime,
 };
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 
 use super::{invariants::Invariants, token_log::TokenLog, workload::ClientWorkload};
 use crate::harness::{BrokenAssumption, FreezeLog, Kind, Recorder, Settings, clock_rate, schedule};
@@ -165,7 +165,7 @@ impl SimRun {
         let start = self.sim.now();
         let steps = self.sim.steps();
         for client in &self.clients {
-            assert!(client.redlock.flush(FLUSH_LIMIT).await);
+            assert!(client.redlock.flush(FLUSH_TIMEOUT).await);
         }
         let took = self.sim.now().duration_since(start);
         let steps = u32::try_from(self.sim.steps() - steps).unwrap_or(u32::MAX);

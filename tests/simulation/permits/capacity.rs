@@ -14,7 +14,7 @@ use futures::{
 };
 use redlock_core::{Error, Guard, Lock, Moment, Part, Redlock, Renewal, Resource, Retry};
 use redlock_testkit::{Network, SimClient, SimCluster, SimLink, SimRandom, SimRuntime};
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 
 use super::voting::{PermitVoting, Votes};
 use crate::harness::{
@@ -203,7 +203,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
             if is_long || recorder.seed().is_multiple_of(10) {
                 for_each(&tasks, |task| async move { task.last_round().await }).await;
             }
-            let flushes = redlocks.iter().map(|redlock| redlock.flush(FLUSH_LIMIT));
+            let flushes = redlocks.iter().map(|redlock| redlock.flush(FLUSH_TIMEOUT));
             assert!(!join_all(flushes).await.contains(&false));
             let keys = || cluster.nodes().iter().flat_map(|node| node.keys());
             let is_gate =

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redlock_core::{Error, Fence, Redlock};
 use redlock_testkit::{SimCluster, SimRuntime};
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 
 use super::{A, B, C, D, List, TTL, WINDOW, process::Process};
 use crate::harness::{Log, MS, SECOND, ShutDownOnDrop, print_uncaptured};
@@ -40,7 +40,7 @@ fn a_lease_is_lost_if_a_process_with_the_longer_list_adopts_it() {
             let lease = short.lock("s").await.unwrap().into_lease();
             let error = long.adopt(&lease).await.unwrap_err();
             assert!(matches!(error, Error::Lost { .. }), "{error}");
-            assert!(long.flush(FLUSH_LIMIT).await);
+            assert!(long.flush(FLUSH_TIMEOUT).await);
             assert!(short.lock("s").try_acquire().await.unwrap().is_some());
         });
     }
@@ -187,7 +187,7 @@ impl Nodes {
             let guard = redlock.lock("r").fenced().await.unwrap();
             let fence = guard.fence();
             guard.release().await;
-            assert!(redlock.flush(FLUSH_LIMIT).await);
+            assert!(redlock.flush(FLUSH_TIMEOUT).await);
             fence
         })
     }

@@ -1,12 +1,12 @@
 use serde_json::json;
 
-use super::{StoreServer, record_key};
+use super::{BackendServer, record_key};
 use crate::{
     kubernetes::{Admin, Kubernetes},
     server::ServerError,
 };
 
-impl StoreServer for Kubernetes {
+impl BackendServer for Kubernetes {
     fn start_for_application() -> Result<Self, ServerError> {
         Self::start()
     }
@@ -16,7 +16,7 @@ impl StoreServer for Kubernetes {
     }
 
     fn application_url(&self) -> String {
-        self.url_of(self.namespace())
+        self.url_for(self.namespace())
     }
 
     fn port(&self) -> u16 {
@@ -31,8 +31,8 @@ impl StoreServer for Kubernetes {
         Self::stop(self);
     }
 
-    fn cont(&mut self) {
-        Self::cont(self);
+    fn resume(&mut self) {
+        Self::resume(self);
     }
 
     fn kill(&mut self) {
@@ -45,7 +45,7 @@ impl StoreServer for Kubernetes {
 
     fn add_store(&self, name: &str) -> Result<String, ServerError> {
         self.admin().add_namespace(name, self.namespace())?;
-        Ok(self.url_of(name))
+        Ok(self.url_for(name))
     }
 
     /// A record in an unknown format. `tests/kubernetes` has a Lease without our label.

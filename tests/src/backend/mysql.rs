@@ -1,10 +1,10 @@
-use super::{PASSWORD, StoreServer};
+use super::{BackendServer, PASSWORD};
 use crate::{
     mysql::{MySql, key_of},
     server::ServerError,
 };
 
-impl StoreServer for MySql {
+impl BackendServer for MySql {
     fn start_for_application() -> Result<Self, ServerError> {
         let server = Self::start()?;
         server.sql(&format!(
@@ -14,7 +14,7 @@ impl StoreServer for MySql {
     }
 
     fn application_url(&self) -> String {
-        self.url_of("app", PASSWORD)
+        self.url_for("app", PASSWORD)
     }
 
     fn port(&self) -> u16 {
@@ -29,8 +29,8 @@ impl StoreServer for MySql {
         Self::stop(self);
     }
 
-    fn cont(&mut self) {
-        Self::cont(self);
+    fn resume(&mut self) {
+        Self::resume(self);
     }
 
     fn kill(&mut self) {

@@ -1,10 +1,10 @@
-use super::{PASSWORD, StoreServer};
+use super::{BackendServer, PASSWORD};
 use crate::{
     postgres::{APPLICATION, Postgres},
     server::ServerError,
 };
 
-impl StoreServer for Postgres {
+impl BackendServer for Postgres {
     fn start_for_application() -> Result<Self, ServerError> {
         let server = Self::start()?;
         server.sql(&format!(
@@ -15,7 +15,7 @@ impl StoreServer for Postgres {
     }
 
     fn application_url(&self) -> String {
-        self.url_of(APPLICATION, PASSWORD)
+        self.url_for(APPLICATION, PASSWORD)
     }
 
     fn port(&self) -> u16 {
@@ -30,8 +30,8 @@ impl StoreServer for Postgres {
         Self::stop(self);
     }
 
-    fn cont(&mut self) {
-        Self::cont(self);
+    fn resume(&mut self) {
+        Self::resume(self);
     }
 
     fn kill(&mut self) {

@@ -1,7 +1,7 @@
-use super::{PASSWORD, StoreServer};
+use super::{BackendServer, PASSWORD};
 use crate::server::{Options, Server, ServerError};
 
-impl StoreServer for Server {
+impl BackendServer for Server {
     fn start_for_application() -> Result<Self, ServerError> {
         Options::new().persistent().password(PASSWORD).start()
     }
@@ -22,8 +22,8 @@ impl StoreServer for Server {
         Self::stop(self);
     }
 
-    fn cont(&mut self) {
-        Self::cont(self);
+    fn resume(&mut self) {
+        Self::resume(self);
     }
 
     fn kill(&mut self) {

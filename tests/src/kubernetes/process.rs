@@ -91,7 +91,7 @@ impl Process {
         }
     }
 
-    pub(super) fn cont(&mut self) {
+    pub(super) fn resume(&mut self) {
         if programs::is_running(&mut self.child) {
             let _ = kill_process(Pid::from_child(&self.child), Signal::CONT);
         }

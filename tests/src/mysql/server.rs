@@ -122,7 +122,7 @@ impl MySql {
 
     /// The URL for a user.
     #[must_use]
-    pub fn url_of(&self, user: &str, password: &str) -> String {
+    pub fn url_for(&self, user: &str, password: &str) -> String {
         url(&format!("{user}:{password}"), self.port())
     }
 
@@ -174,7 +174,7 @@ impl MySql {
     }
 
     /// Continues a suspended server (SIGCONT).
-    pub fn cont(&mut self) {
+    pub fn resume(&mut self) {
         self.signal(Signal::CONT);
     }
 

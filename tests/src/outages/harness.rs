@@ -8,7 +8,7 @@ use redlock_core::{
 use tokio::{runtime::Handle, time};
 
 use super::{Failed, Outage, OutageReport};
-use crate::{backend::StoreServer, server::Proxy};
+use crate::{backend::BackendServer, server::Proxy};
 
 /// A server whose requests can be counted. All outages but a few are the same for each kind.
 pub(super) trait Watched: Sized {
@@ -17,7 +17,7 @@ pub(super) trait Watched: Sized {
     /// An extension may write nothing until the server's clock has advanced.
     const CLOCK_RESOLUTION: Duration = Duration::ZERO;
 
-    fn process(&mut self) -> &mut dyn StoreServer;
+    fn process(&mut self) -> &mut dyn BackendServer;
 
     /// How many such requests the server has executed.
     fn executions(&self, operation: Operation) -> Result<u64, Failed>;

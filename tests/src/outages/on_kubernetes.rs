@@ -10,7 +10,7 @@ use super::{
     harness::{ACQUIRE, EXTEND, Execution, Harness, Watched},
 };
 use crate::{
-    backend::StoreServer,
+    backend::BackendServer,
     kubernetes::{Admin, Kubernetes},
 };
 
@@ -48,7 +48,7 @@ impl Watched for Leases {
     const IN_EACH_WRITE: &str = "PUT /";
     const CLOCK_RESOLUTION: Duration = Duration::from_secs(1);
 
-    fn process(&mut self) -> &mut dyn StoreServer {
+    fn process(&mut self) -> &mut dyn BackendServer {
         &mut self.server
     }
 

@@ -9,7 +9,7 @@ use super::{
     Failed, Outage,
     harness::{ACQUIRE, EXTEND, Execution, Harness, PASSWORD, Watched, ensure},
 };
-use crate::{backend::StoreServer, mysql::MySql};
+use crate::{backend::BackendServer, mysql::MySql};
 
 pub(super) fn prepare(outage: Outage) -> Result<Harness<MySql>, Failed> {
     let server = start()?;
@@ -45,7 +45,7 @@ fn start() -> Result<MySql, Failed> {
 }
 
 impl Watched for MySql {
-    fn process(&mut self) -> &mut dyn StoreServer {
+    fn process(&mut self) -> &mut dyn BackendServer {
         self
     }
 

@@ -9,7 +9,7 @@ use super::{
     harness::{ACQUIRE, EXTEND, Execution, Harness, PASSWORD, Watched},
 };
 use crate::{
-    backend::StoreServer,
+    backend::BackendServer,
     postgres::{self, PgBouncer, Postgres, PostgresOptions},
 };
 
@@ -61,7 +61,7 @@ impl Database {
 }
 
 impl Watched for Database {
-    fn process(&mut self) -> &mut dyn StoreServer {
+    fn process(&mut self) -> &mut dyn BackendServer {
         &mut self.process
     }
 
@@ -153,7 +153,7 @@ async fn failover(harness: &mut Harness<Database>, node: &dyn LockNode) -> Resul
         .program("pg_dump")?
         .arg("--schema-only")
         .output()?;
-    let file = other.process.folder().join("objects.sql");
+    let file = other.process.dir().join("objects.sql");
     fs::write(&file, dump.stdout)?;
     other
         .process

@@ -15,8 +15,8 @@ use super::{
     },
 };
 use crate::{
-    backend::StoreServer,
-    server::{Answer, FakeServer, Options, Proxy, Server},
+    backend::BackendServer,
+    server::{FakeReply, FakeServer, Options, Proxy, Server},
 };
 
 pub(super) struct Redis {
@@ -44,7 +44,7 @@ pub(super) fn prepare(outage: Outage) -> Result<Harness<Redis>, Failed> {
 }
 
 impl Watched for Redis {
-    fn process(&mut self) -> &mut dyn StoreServer {
+    fn process(&mut self) -> &mut dyn BackendServer {
         &mut self.process
     }
 
@@ -102,7 +102,7 @@ async fn replica(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<()
 async fn failover(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     let mut other = Server::start()?;
-    harness.proxy.lead_to(&other);
+    harness.proxy.redirect_to(&other);
     harness.server.process.make_read_only()?;
     harness
         .expect_error(node, ACQUIRE, Execution::NotExecuted)
@@ -119,8 +119,8 @@ async fn rejected_subscriptions(
     if node.info().supports(Capability::Notifications) {
         let name = Resource::new("r")?;
         let connections = harness.server.connections()?;
-        let loading = Answer::Bytes(b"-LOADING Redis is loading the dataset in memory\r\n");
-        harness.server.fake.answer("SUBSCRIBE", loading);
+        let loading = FakeReply::Bytes(b"-LOADING Redis is loading the dataset in memory\r\n");
+        harness.server.fake.set_reply("SUBSCRIBE", loading);
         let rejected = in_time(node.subscribe_to(&name, None)).await?.is_err();
         ensure(rejected, || {
             "a rejected subscription was reported as confirmed".to_owned()
@@ -154,7 +154,10 @@ async fn rejected_subscriptions(
 
 async fn rejected_queries(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), Failed> {
     for command in ["CLIENT", "INFO", "SCRIPT"] {
-        harness.server.fake.answer(command, Answer::QuotedArguments);
+        harness
+            .server
+            .fake
+            .set_reply(command, FakeReply::QuotedArguments);
     }
     harness.warm_up(node).await?;
     harness.expect_recovery(node).await

@@ -19,7 +19,7 @@ use super::{
 };
 
 use crate::{
-    FLUSH_LIMIT,
+    FLUSH_TIMEOUT,
     server::{Direction, Flow},
 };
 
@@ -75,7 +75,7 @@ async fn hung(harness: &mut Harness<impl Watched>, node: &dyn LockNode) -> Resul
     let before = harness.server.executions(ACQUIRE)?;
     harness.server.process().stop();
     expect_no_answer(node).await?;
-    harness.server.process().cont();
+    harness.server.process().resume();
     harness.expect_recovery(node).await?;
     let count = harness.server.executions(ACQUIRE)? - before;
     // One acquire was sent during the outage. The others are the probes after it.
@@ -104,9 +104,11 @@ async fn cut_in_reply<S: Watched>(
 ) -> Result<(), Failed> {
     for operation in [ACQUIRE, EXTEND, RELEASE] {
         prepare(harness, node, operation).await?;
-        harness
-            .proxy
-            .when_request_has(S::IN_EACH_WRITE, Direction::Replies, Flow::CutAfter(1));
+        harness.proxy.on_request_containing(
+            S::IN_EACH_WRITE,
+            Direction::Replies,
+            Flow::CutAfter(1),
+        );
         harness
             .expect_error(node, operation, Execution::Executed)
             .await?;
@@ -123,7 +125,7 @@ async fn lost_replies<S: Watched>(
         prepare(harness, node, operation).await?;
         harness
             .proxy
-            .when_request_has(S::IN_EACH_WRITE, Direction::Replies, Flow::Lose);
+            .on_request_containing(S::IN_EACH_WRITE, Direction::Replies, Flow::Drop);
         let lost = harness.proxy.traffic().replies.lost;
         let proxy = Arc::clone(&harness.proxy);
         let reset = async {
@@ -149,7 +151,7 @@ async fn lost_requests(
 ) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     for new_connections in [false, true] {
-        harness.proxy.set(Direction::Requests, Flow::Lose);
+        harness.proxy.set(Direction::Requests, Flow::Drop);
         if new_connections {
             harness.proxy.cut();
         }
@@ -171,7 +173,7 @@ async fn late_request<S: Watched>(
     harness.warm_up(node).await?;
     harness
         .proxy
-        .when_request_has(S::IN_EACH_WRITE, Direction::Requests, Flow::Hold);
+        .on_request_containing(S::IN_EACH_WRITE, Direction::Requests, Flow::Hold);
     let proxy = Arc::clone(&harness.proxy);
     let strand = async {
         until("the request", || Ok(!proxy.is_armed())).await?;
@@ -226,7 +228,7 @@ where
             if let Ok(Some(guard)) = first {
                 guard.release().await;
                 // The release may have timed out. Its key must be gone before the next step.
-                in_time(redlock.flush(FLUSH_LIMIT)).await?;
+                in_time(redlock.flush(FLUSH_TIMEOUT)).await?;
                 break;
             }
             // On a busy machine, the answer may be late. Retry with a new node, which has to

@@ -121,7 +121,7 @@ impl Postgres {
             ])
             .args(["--no-sync", "--username", ADMIN])
             .args(["--port", &self.port().to_string(), "--host"])
-            .arg(self.folder())
+            .arg(self.dir())
             .status()?;
         if !status.success() {
             return Err(io::Error::other(shared::log(dir.path())).into());
@@ -173,7 +173,7 @@ impl Postgres {
 
     /// The URL for a role.
     #[must_use]
-    pub fn url_of(&self, role: &str, password: &str) -> String {
+    pub fn url_for(&self, role: &str, password: &str) -> String {
         url(&format!("{role}:{password}"), self.port())
     }
 
@@ -192,14 +192,14 @@ impl Postgres {
 
     /// The folder of the data, the log and the Unix socket.
     #[must_use]
-    pub fn folder(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
     /// Everything that the server has logged, also before a restart.
     #[must_use]
     pub fn log(&self) -> String {
-        shared::log(self.folder())
+        shared::log(self.dir())
     }
 
     /// Starts a proxy in front of this server.
@@ -210,7 +210,7 @@ impl Postgres {
     /// Runs statements as the administrator, in one transaction on a new connection. Returns a line
     /// for each row, with `|` between the columns.
     pub fn sql(&self, sql: &str) -> Result<String, ServerError> {
-        programs::psql(self.folder(), self.port(), "postgres", sql)
+        programs::psql(self.dir(), self.port(), "postgres", sql)
     }
 
     /// The number of client connections, excluding those of [`sql`](Self::sql).
@@ -230,7 +230,7 @@ impl Postgres {
     }
 
     /// Continues suspended processes (SIGCONT).
-    pub fn cont(&mut self) {
+    pub fn resume(&mut self) {
         self.signal_children(Signal::CONT);
         self.signal(Signal::CONT);
     }
@@ -253,7 +253,7 @@ impl Postgres {
     /// Kills the server if it is running, and starts it on the same port with its data.
     pub fn restart(&mut self) -> Result<(), ServerError> {
         self.kill();
-        self.process = spawn(self.folder())?;
+        self.process = spawn(self.dir())?;
         self.wait_until_ready()
     }
 
@@ -293,7 +293,7 @@ impl Postgres {
     }
 
     fn data(&self) -> PathBuf {
-        self.folder().join(DATA)
+        self.dir().join(DATA)
     }
 
     fn wait_until_ready(&mut self) -> Result<(), ServerError> {

@@ -22,7 +22,7 @@ use super::{Server, ServerError};
 ///
 /// let server = Server::start()?;
 /// let fake = FakeServer::start(&server)?;
-/// fake.answer("SET", Answer::Silence);
+/// fake.set_reply("SET", Answer::NoReply);
 /// # Ok::<(), redlocks_tests::server::ServerError>(())
 /// ```
 pub struct FakeServer {
@@ -34,7 +34,7 @@ pub struct FakeServer {
 /// What a [`FakeServer`] answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Answer {
+pub enum FakeReply {
     /// These bytes.
     Bytes(&'static [u8]),
     /// A script's reply, consisting of the command's request ID and this RESP-encoded result.
@@ -45,10 +45,10 @@ pub enum Answer {
     /// An error that repeats the command's arguments without quotes.
     PlainArguments,
     /// No answer at all.
-    Silence,
+    NoReply,
 }
 
-impl Answer {
+impl FakeReply {
     /// Sends the answer to a command with these words.
     fn send(self, words: &[String], mut client: &TcpStream) -> io::Result<()> {
         match self {
@@ -69,7 +69,7 @@ impl Answer {
                 let words = words.join(" ").replace(['\r', '\n'], " ");
                 write!(client, "-ERR cannot run {words}\r\n")?;
             }
-            Self::Silence => {}
+            Self::NoReply => {}
         }
         Ok(())
     }
@@ -77,7 +77,7 @@ impl Answer {
 
 struct Shared {
     target: SocketAddr,
-    answers: Mutex<HashMap<String, Answer>>,
+    answers: Mutex<HashMap<String, FakeReply>>,
     is_closed: AtomicBool,
 }
 
@@ -121,7 +121,7 @@ impl FakeServer {
     }
 
     /// Sets the answer to this command. An empty name sets the default for all other commands.
-    pub fn answer(&self, command: &str, answer: Answer) {
+    pub fn set_reply(&self, command: &str, answer: FakeReply) {
         self.shared.answers().insert(command.to_owned(), answer);
     }
 
@@ -146,11 +146,11 @@ impl fmt::Debug for FakeServer {
 }
 
 impl Shared {
-    fn answers(&self) -> MutexGuard<'_, HashMap<String, Answer>> {
+    fn answers(&self) -> MutexGuard<'_, HashMap<String, FakeReply>> {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn answer_to(&self, command: &str) -> Option<Answer> {
+    fn answer_to(&self, command: &str) -> Option<FakeReply> {
         let answers = self.answers();
         answers.get(command).or_else(|| answers.get("")).copied()
     }

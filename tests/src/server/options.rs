@@ -87,7 +87,7 @@ impl Options {
 
     /// Adds a user, with rules for `ACL SETUSER` such as `["~lock:*", "+@all", "-set"]`.
     ///
-    /// [`Server::url_of`] returns the URL for its clients.
+    /// [`Server::url_for`] returns the URL for its clients.
     #[must_use]
     pub fn user<R: Into<String>>(
         mut self,

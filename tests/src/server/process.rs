@@ -72,7 +72,7 @@ impl Server {
 
     /// Continues a suspended process (SIGCONT). It executes the requests that have arrived
     /// meanwhile.
-    pub fn cont(&self) {
+    pub fn resume(&self) {
         self.signal(Signal::CONT);
     }
 
@@ -129,7 +129,7 @@ impl Server {
 
     /// The URL for clients with this [user](Options::user). `None` if there is no such user.
     #[must_use]
-    pub fn url_of(&self, name: &str) -> Option<String> {
+    pub fn url_for(&self, name: &str) -> Option<String> {
         let user = self.options.users.iter().find(|user| user.name == name)?;
         let login = format!(
             "{}:{}@",
@@ -163,7 +163,7 @@ impl Server {
 
     /// The working directory of this server. It is deleted when the server is dropped.
     #[must_use]
-    pub fn folder(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 

@@ -22,7 +22,7 @@ use super::{
 /// A proxy in front of a server, which can delay, hold back and lose data. Clients connect to
 /// [`url`](Self::url).
 ///
-/// Once a connection has [lost](Flow::Lose) bytes, it forwards no later ones. Otherwise, a client
+/// Once a connection has [lost](Flow::Drop) bytes, it forwards no later ones. Otherwise, a client
 /// could match replies to the wrong requests.
 ///
 /// ```no_run
@@ -31,7 +31,7 @@ use super::{
 /// let server = Server::start()?;
 /// let proxy = Proxy::start(&server)?;
 /// // The next `SET` of a client at `proxy.url()` is executed, but its reply is lost.
-/// proxy.when_request_has("SET", Direction::Replies, Flow::CutAfter(1));
+/// proxy.on_request_containing("SET", Direction::Replies, Flow::CutAfter(1));
 /// # Ok::<(), redlocks_tests::server::ServerError>(())
 /// ```
 ///
@@ -91,7 +91,7 @@ impl Proxy {
 
     /// Sets what happens to bytes in this direction, on all connections.
     ///
-    /// Connections that have lost bytes end, unless the new flow is [`Flow::Lose`] too.
+    /// Connections that have lost bytes end, unless the new flow is [`Flow::Drop`] too.
     pub fn set(&self, direction: Direction, flow: Flow) {
         self.state.set(direction, flow);
     }
@@ -100,11 +100,11 @@ impl Proxy {
     /// It affects only the connection of that request, until the next [`set`](Self::set).
     ///
     /// This happens once. The bytes are only found if the client sends them in one write.
-    pub fn when_request_has(&self, bytes: impl AsRef<[u8]>, direction: Direction, flow: Flow) {
+    pub fn on_request_containing(&self, bytes: impl AsRef<[u8]>, direction: Direction, flow: Flow) {
         self.state.arm(bytes.as_ref().to_vec(), direction, flow);
     }
 
-    /// Whether [`when_request_has`](Self::when_request_has) still waits for its request.
+    /// Whether [`on_request_containing`](Self::on_request_containing) still waits for its request.
     #[must_use]
     pub fn is_armed(&self) -> bool {
         self.state.is_armed()
@@ -124,12 +124,13 @@ impl Proxy {
     }
 
     /// Forwards new connections to another server, as after a failover.
-    pub fn lead_to(&self, server: &Server) {
+    pub fn redirect_to(&self, server: &Server) {
         self.lead_to_port(server.port());
     }
 
     pub(crate) fn lead_to_port(&self, port: u16) {
-        self.state.lead_to(SocketAddr::from(([127, 0, 0, 1], port)));
+        self.state
+            .redirect_to(SocketAddr::from(([127, 0, 0, 1], port)));
     }
 
     /// Closes all connections to clients, but not those to the server. Requests that were not

@@ -102,7 +102,7 @@ fn run_scenarios() -> Result {
     };
 
     // Sentinel verifies the master's certificate, so all Redis servers share one.
-    let key = server.folder().join("key.pem");
+    let key = server.dir().join("key.pem");
     let tls = Options::new()
         .tls()
         .args(["--tls-cert-file", &certificate.to_string_lossy()])
@@ -146,7 +146,7 @@ fn run_scenarios() -> Result {
     let url = format!("{}?ssl-mode=verify_identity&ssl-ca={root}", mysql.url());
     run("installs_nothing", "sql", &url)?;
 
-    let account = server.folder();
+    let account = server.dir();
     fs::copy(certificate, account.join("ca.crt"))?;
     fs::write(account.join("token"), "token")?;
     run("installs_nothing", "kubernetes", &account.to_string_lossy())?;

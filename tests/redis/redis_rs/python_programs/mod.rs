@@ -9,23 +9,23 @@ use std::time::{Duration, Instant};
 use redlock_core::{KeyState, LockNode, Redlock, Refusal, Vote};
 use redlock_testkit::NodeExt;
 use redlocks::redis_rs::{PythonLockNode, RedisNode};
-use redlocks_tests::{adapter::PATIENCE, server::Server};
+use redlocks_tests::{adapter::TEST_TIMEOUT, server::Server};
 
 use self::program::Program;
 use crate::support::{pttl, resource, token, ttl, until};
 
 fn node(server: &Server) -> PythonLockNode {
     let node = RedisNode::open(server.url()).unwrap();
-    node.connect_timeout(PATIENCE)
-        .response_timeout(PATIENCE)
+    node.connect_timeout(TEST_TIMEOUT)
+        .response_timeout(TEST_TIMEOUT)
         .into()
 }
 
 fn redlock(server: &Server) -> Redlock {
     let redlock = Redlock::builder().node(node(server));
     redlock
-        .ttl(10 * PATIENCE)
-        .node_timeout(PATIENCE)
+        .ttl(10 * TEST_TIMEOUT)
+        .node_timeout(TEST_TIMEOUT)
         .build()
         .unwrap()
 }
@@ -61,7 +61,7 @@ async fn release(node: &PythonLockNode) {
 /// Waits until this many connections wait for a signal.
 async fn wait_until_blocked(server: &Server, count: u64) {
     let waits = format!("blocked_clients:{count}\r\n");
-    until(PATIENCE, async || {
+    until(TEST_TIMEOUT, async || {
         server
             .cmd::<String>(&["INFO", "clients"])
             .unwrap()
@@ -157,7 +157,7 @@ async fn after_a_crash_in_python_the_lock_expires() {
     python.die().await;
     redlock(&server)
         .lock("r")
-        .timeout(PATIENCE)
+        .timeout(TEST_TIMEOUT)
         .await
         .unwrap()
         .release()
@@ -370,15 +370,18 @@ async fn rust_and_python_can_take_turns() {
     let lock = redlock.lock("r");
     let mut python = Program::start(&server, "").await;
     for _ in 0..5 {
-        let guard = lock.clone().timeout(PATIENCE).await.unwrap();
+        let guard = lock.clone().timeout(TEST_TIMEOUT).await.unwrap();
         python.start_expression("lock.acquire()").await;
         wait_until_blocked(&server, 1).await;
         guard.release().await;
         assert_eq!(python.result().await, "True");
         let waits = redlock.lock("r");
         let attempts = server.calls("set").unwrap();
-        let waiting = tokio::spawn(async move { waits.clone().timeout(PATIENCE).await });
-        until(PATIENCE, async || server.calls("set").unwrap() > attempts).await;
+        let waiting = tokio::spawn(async move { waits.clone().timeout(TEST_TIMEOUT).await });
+        until(TEST_TIMEOUT, async || {
+            server.calls("set").unwrap() > attempts
+        })
+        .await;
         assert_eq!(python.evaluate("lock.release()").await, "None");
         waiting.await.unwrap().unwrap().release().await;
     }

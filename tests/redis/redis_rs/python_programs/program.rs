@@ -67,7 +67,7 @@ impl Program {
 
     /// Waits for the result of the last expression.
     pub(crate) async fn result(&mut self) -> String {
-        let line = timeout(PATIENCE, self.answers.next_line()).await;
+        let line = timeout(TEST_TIMEOUT, self.answers.next_line()).await;
         line.expect("the program is late")
             .unwrap()
             .unwrap_or_else(|| panic!("{ADVICE}"))
@@ -80,6 +80,6 @@ impl Program {
 }
 
 /// Longer than any expression takes.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 const ADVICE: &str = "these tests need python3 with the packages redis and python-redis-lock in \
                       the folder that REDLOCKS_PYTHON names: run scripts/test --full";

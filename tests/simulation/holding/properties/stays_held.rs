@@ -7,7 +7,7 @@ use std::{
 
 use redlock_core::{Lease, Redlock, Renewal};
 use redlock_testkit::{Network, SimRandom};
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 
 use super::{CheckResult, HoldingTest, NODE_TIMEOUT, ROUNDS, SHORT_TTL, TTL, check};
 use crate::harness::{Recorder, index};
@@ -53,7 +53,7 @@ pub(crate) fn survives_failures_of_single_nodes(recorder: &Recorder) -> CheckRes
     })?;
     let release = fixture.sim.block_on(guard.release());
     check(release.is_released(), || format!("{release}"))?;
-    assert!(fixture.sim.block_on(redlock.flush(FLUSH_LIMIT)));
+    assert!(fixture.sim.block_on(redlock.flush(FLUSH_TIMEOUT)));
     check(fixture.keys() == 0, || "a restored key is left".to_owned())
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn restores_keys_again(recorder: &Recorder) -> CheckResult {
         format!("only {} nodes have the key", fixture.keys())
     })?;
     drop(guard);
-    assert!(fixture.sim.block_on(redlock.flush(FLUSH_LIMIT)));
+    assert!(fixture.sim.block_on(redlock.flush(FLUSH_TIMEOUT)));
     check(fixture.keys() == 0, || "a restored key is left".to_owned())
 }
 
@@ -109,7 +109,7 @@ pub(crate) fn leaves_no_restored_keys(recorder: &Recorder) -> CheckResult {
             .sim
             .advance(fixture.random().between(Duration::ZERO, NODE_TIMEOUT / 20));
         drop(guard);
-        assert!(fixture.sim.block_on(redlock.flush(FLUSH_LIMIT)));
+        assert!(fixture.sim.block_on(redlock.flush(FLUSH_TIMEOUT)));
         check(fixture.keys() == 0, || "a restored key is left".to_owned())?;
     }
     Ok(())

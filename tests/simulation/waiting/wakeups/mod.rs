@@ -18,7 +18,7 @@ use futures::{
 };
 use redlock_core::{Redlock, Resource};
 use redlock_testkit::{SimCluster, SimLink, SimRandom, SimRuntime};
-use redlocks_tests::FLUSH_LIMIT;
+use redlocks_tests::FLUSH_TIMEOUT;
 
 use self::{
     invariants::WaitInvariants,
@@ -254,7 +254,7 @@ impl WaitRun {
     /// Waits for the cleanup of all clients, and checks that no subscription and no key is left.
     async fn settle(&self, when: &str) {
         for waiter in &self.waiters {
-            assert!(waiter.redlock.flush(FLUSH_LIMIT).await);
+            assert!(waiter.redlock.flush(FLUSH_TIMEOUT).await);
         }
         let network = &self.settings.network;
         let mut pause = network.max_latency.max(network.max_spike) * 2;

@@ -21,7 +21,7 @@ pub enum Flow {
     /// Bytes are discarded. The connection stays open until the flow changes, and is then closed.
     ///
     /// If requests are lost, the server seems to accept connections and never answer.
-    Lose,
+    Drop,
     /// This many bytes are forwarded, and then the connection is closed, for example in the middle
     /// of a reply.
     ///
@@ -55,7 +55,7 @@ pub struct Count {
     /// Bytes that the proxy has forwarded. The count is updated afterwards, so a reply may arrive
     /// before its request is counted.
     pub passed: u64,
-    /// Bytes that were [lost](Flow::Lose).
+    /// Bytes that were [lost](Flow::Drop).
     pub lost: u64,
 }
 

@@ -80,7 +80,7 @@ impl Inner {
         for pair in self.connections.values_mut() {
             pair.own_flows[direction as usize] = None;
         }
-        if flow == Flow::Lose {
+        if flow == Flow::Drop {
             return;
         }
         self.connections.retain(|_, pair| {
@@ -167,7 +167,7 @@ impl ProxyState {
         });
     }
 
-    pub(super) fn lead_to(&self, target: SocketAddr) {
+    pub(super) fn redirect_to(&self, target: SocketAddr) {
         self.change(|state| state.target = target);
     }
 
@@ -312,7 +312,7 @@ impl ProxyState {
                         .unwrap_or_else(PoisonError::into_inner);
                     continue;
                 }
-                Flow::Lose => {
+                Flow::Drop => {
                     if let Some(pair) = state.connections.get_mut(&id) {
                         pair.has_lost[direction as usize] = true;
                     }
