@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comma_without_a_scheme_is_part_of_the_url() {
+    fn comma_not_followed_by_scheme_is_part_of_url() {
         assert_eq!(
             split("postgres://a,b/shop,redis://:x,y@c,redis://d"),
             ["postgres://a,b/shop", "redis://:x,y@c", "redis://d"]

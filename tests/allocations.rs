@@ -1,8 +1,9 @@
-//! Bounds on the memory of free locks, held locks and waiters, including that of the nodes.
+//! Verifies the memory cost of uncontended locks, held locks and waiters on in-memory nodes. The
+//! limits include the nodes' own memory.
 //!
-//! These tests are a program of their own, because counting replaces the global allocator.
+//! These tests have their own binary because counting allocations replaces the global allocator.
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::{ops::Range, time::Duration};
 
@@ -12,58 +13,58 @@ use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::runtime::{Builder, Runtime};
 
 #[test]
-fn a_held_lock_needs_less_than_2_kb_and_its_release_frees_them() {
+fn held_lock_uses_under_2_kb_and_release_frees_it() {
     let (tokio, redlock) = setup();
-    let mut guards = Vec::with_capacity(MANY);
+    let mut guards = Vec::with_capacity(COUNT);
     let held = allocation_counter::measure(|| {
         tokio.block_on(async {
-            for number in 0..MANY {
+            for number in 0..COUNT {
                 guards.push(redlock.lock(format!("r{number:06}")).await.unwrap());
             }
         });
     });
-    assert!(held.bytes_current < 2_000 * MANY as i64, "{held:?}");
+    assert!(held.bytes_current < 2_000 * COUNT as i64, "{held:?}");
     let released = allocation_counter::measure(|| {
         tokio.block_on(async {
             drop(guards);
             assert!(redlock.flush(FLUSH_TIMEOUT).await);
         });
     });
-    // All allocations are freed, except those that happen only once.
-    let left = held.count_current + released.count_current;
-    assert!(left <= 20, "{left} allocations are left of {held:?}");
+    // Only one-time allocations should remain.
+    let leaked = held.count_current + released.count_current;
+    assert!(leaked <= 20, "{leaked} allocations leaked out of {held:?}");
 }
 
 #[test]
-fn a_free_lock_and_its_release_need_at_most_20_allocations() {
+fn uncontended_lock_cycle_allocates_at_most_20_times() {
     let (tokio, redlock) = setup();
-    let pair = || {
+    let cycle = || {
         tokio.block_on(async {
             let lock = redlock.lock("r").timeout(Duration::from_secs(60));
             assert!(lock.await.unwrap().release().await.is_released());
         });
     };
-    pair();
-    let pairs = allocation_counter::measure(|| (0..MANY).for_each(|_| pair()));
-    assert!(pairs.count_total <= 20 * MANY as u64, "{pairs:?}");
+    cycle();
+    let cycles = allocation_counter::measure(|| (0..COUNT).for_each(|_| cycle()));
+    assert!(cycles.count_total <= 20 * COUNT as u64, "{cycles:?}");
 
     // Logging at `info` adds no allocations per cycle. No test in this binary may enable `debug`,
     // because tracing's maximum level is process-wide.
     let log = tracing_subscriber::fmt().with_max_level(tracing::Level::INFO);
     let _log = tracing::subscriber::set_default(log.finish());
-    let logged = allocation_counter::measure(|| (0..MANY).for_each(|_| pair()));
-    let limit = pairs.count_total + MANY as u64;
-    assert!(logged.count_total < limit, "{logged:?} and {pairs:?}");
+    let logged = allocation_counter::measure(|| (0..COUNT).for_each(|_| cycle()));
+    let limit = cycles.count_total + COUNT as u64;
+    assert!(logged.count_total < limit, "{logged:?} and {cycles:?}");
 }
 
 #[test]
-fn a_waiter_needs_less_than_4_kb() {
+fn waiter_uses_under_4_kb() {
     let (tokio, redlock) = setup();
     let guard = tokio.block_on(redlock.lock("r").into_future()).unwrap();
-    let mut waiters = Vec::with_capacity(MANY);
+    let mut waiters = Vec::with_capacity(COUNT);
     let waiting = allocation_counter::measure(|| {
         tokio.block_on(async {
-            for _ in 0..MANY {
+            for _ in 0..COUNT {
                 let mut waiter = redlock
                     .lock("r")
                     .timeout(Duration::from_secs(60))
@@ -75,21 +76,21 @@ fn a_waiter_needs_less_than_4_kb() {
     });
     let _inside = tokio.enter();
     drop((waiters, guard));
-    assert!(waiting.bytes_current < 4_000 * MANY as i64, "{waiting:?}");
+    assert!(waiting.bytes_current < 4_000 * COUNT as i64, "{waiting:?}");
 }
 
 #[test]
-fn locks_in_memory_do_not_grow_with_the_number_of_names() {
+fn memory_backend_does_not_leak_abandoned_locks() {
     let tokio = paused_runtime();
     let redlock = tokio.block_on(async { redlocks::memory::builder().build().unwrap() });
     // The client remembers the fencing tokens of up to 4,096 names.
     tokio.block_on(abandon_locks(&redlock, 0..4096));
     let more = || tokio.block_on(abandon_locks(&redlock, 4096..8192));
-    let grown = allocation_counter::measure(more).bytes_current;
-    assert!(grown < 100_000, "{grown} bytes");
+    let growth = allocation_counter::measure(more).bytes_current;
+    assert!(growth < 100_000, "{growth} bytes");
 }
 
-/// Each name leaves behind a key that expires, a fence counter, and a subscription that has ended.
+/// Abandons one lock per name, leaving an expiring key, a fence counter and a closed subscription.
 async fn abandon_locks(redlock: &Redlock, numbers: Range<u32>) {
     for number in numbers {
         let lock = redlock.lock(format!("order:{number}")).ttl(100 * MS);
@@ -99,7 +100,8 @@ async fn abandon_locks(redlock: &Redlock, numbers: Range<u32>) {
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
 }
 
-/// A runtime with virtual time. It runs on this thread, because allocations are counted per thread.
+/// Creates a runtime with virtual time. It's single-threaded because allocations are counted per
+/// thread.
 fn paused_runtime() -> Runtime {
     Builder::new_current_thread()
         .enable_time()
@@ -108,7 +110,7 @@ fn paused_runtime() -> Runtime {
         .unwrap()
 }
 
-/// A runtime, and a `Redlock` with three nodes.
+/// Creates a runtime and a three-node client.
 fn setup() -> (Runtime, Redlock) {
     let tokio = paused_runtime();
     let build = async {
@@ -121,5 +123,5 @@ fn setup() -> (Runtime, Redlock) {
     (tokio, redlock)
 }
 
-const MANY: usize = 1000;
+const COUNT: usize = 1000;
 const MS: Duration = Duration::from_millis(1);

@@ -1,10 +1,11 @@
-//! A busy service with default settings, on each kind of connection. Only its bursts of free locks have
-//! a longer TTL.
+//! Verifies that a heavily loaded service keeps its locks and serves its waiters, using real
+//! servers and each kind of connection. The service uses the default settings, apart from a longer
+//! TTL for its bursts of uncontended locks.
 //!
-//! The simulator has no client library, no socket and no tokio, so it cannot see their queues and
-//! budgets. These tests keep a processor busy, so each of them runs alone.
+//! The simulator can't cover this because it doesn't model the queues and budgets in client
+//! libraries, sockets or Tokio. These tests are CPU-bound, so they run one at a time.
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::{
     fmt::Debug,
@@ -37,70 +38,70 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// How much the service does at once.
+/// The amount of concurrent work in the service.
 #[derive(Clone, Copy)]
 struct Load {
     held_locks: usize,
-    /// Half of them are followers of an election. Each has a name of its own.
+    /// Each waits for a different resource, and half of them are election candidates.
     waiters: usize,
     readers: usize,
-    free_locks: usize,
+    uncontended_locks: usize,
 }
 
-/// Enough to fill the queues of the client libraries, and few enough for an unoptimised build.
+/// Enough to fill the client libraries' queues without overwhelming a debug build.
 const HEAVY: Load = Load {
     held_locks: 400,
     waiters: 400,
     readers: 50,
-    free_locks: 500,
+    uncontended_locks: 500,
 };
-/// Each reader watches 32 keys, and the client of a cluster needs more time for each. With 50 readers,
-/// an unoptimised build can keep its thread busy for longer than a node timeout.
-const HEAVY_FOR_A_CLUSTER: Load = Load {
+/// Uses fewer readers, since each watches 32 keys and a cluster client spends more time per key.
+/// With 50 readers, a debug build can keep its thread busy for longer than the node timeout.
+const HEAVY_CLUSTER: Load = Load {
     readers: 10,
     ..HEAVY
 };
-/// For a node on records, which has no batches and no notifications.
+/// A lighter load for record stores, which have neither batching nor notifications.
 const MODERATE: Load = Load {
     held_locks: 50,
     waiters: 50,
     readers: 2,
-    free_locks: 50,
+    uncontended_locks: 50,
 };
 const PERMITS: usize = 3;
 const JOBS: usize = 3;
 
 #[test]
 #[ignore = "slow"]
-fn exhaustive_on_a_url() {
-    alone(async {
+fn exhaustive_load_on_redis_url() {
+    run_serially(async {
         let servers = Servers::start(1).unwrap();
         let service = redlocks::open(servers.urls()).unwrap();
-        run(HEAVY, service, servers.urls(), stall(&servers), async || {}).await;
+        assert_survives_load(HEAVY, service, servers.urls(), stall(&servers), async || {}).await;
     });
 }
 
 #[test]
 #[ignore = "slow"]
-fn on_a_borrowed_connection_manager() {
-    alone(async {
+fn load_on_borrowed_connection_manager() {
+    run_serially(async {
         let servers = Servers::start(1).unwrap();
         let client = redis::Client::open(servers[0].url()).unwrap();
-        // The default is shorter than the stall.
+        // The default response timeout is shorter than the stall.
         let config = ConnectionManagerConfig::new().set_response_timeout(None);
         let manager = ConnectionManager::new_with_config(client.clone(), config);
         let manager = manager.await.unwrap();
         let node = RedisNode::new(manager.clone()).unwrap();
-        let service = on(node.subscribe_with(client).unwrap());
+        let service = client_with(node.subscribe_with(client).unwrap());
         let command = async || ping(manager.clone()).await;
-        run(HEAVY, service, servers.urls(), stall(&servers), command).await;
+        assert_survives_load(HEAVY, service, servers.urls(), stall(&servers), command).await;
     });
 }
 
 #[test]
 #[ignore = "slow"]
-fn exhaustive_on_deadpool() {
-    alone(async {
+fn exhaustive_load_on_deadpool() {
+    run_serially(async {
         let servers = Servers::start(1).unwrap();
         let config = redis::AsyncConnectionConfig::new()
             .set_connection_timeout(None)
@@ -110,56 +111,56 @@ fn exhaustive_on_deadpool() {
         let pool = pool.build().unwrap();
         let client = redis::Client::open(servers[0].url()).unwrap();
         let node = RedisNode::new(pool.clone()).unwrap();
-        let service = on(node.subscribe_with(client).unwrap());
+        let service = client_with(node.subscribe_with(client).unwrap());
         let command = async || ping(pool.get().await.unwrap()).await;
-        run(HEAVY, service, servers.urls(), stall(&servers), command).await;
+        assert_survives_load(HEAVY, service, servers.urls(), stall(&servers), command).await;
     });
 }
 
 #[test]
 #[ignore = "slow"]
-fn on_a_fred_client() {
-    alone(async {
+fn load_on_fred_client() {
+    run_serially(async {
         let servers = Servers::start(1).unwrap();
         let config = fred::types::config::Config::from_url(&servers[0].url()).unwrap();
         let client = fred::clients::Client::new(config, None, None, Some(Default::default()));
         client.init().await.unwrap();
-        let service = on(FredNode::new(client.clone()).unwrap());
+        let service = client_with(FredNode::new(client.clone()).unwrap());
         let command = async || client.ping(None).await.unwrap();
-        run(HEAVY, service, servers.urls(), stall(&servers), command).await;
+        assert_survives_load(HEAVY, service, servers.urls(), stall(&servers), command).await;
     });
 }
 
 #[test]
 #[ignore = "slow"]
-fn exhaustive_on_three_servers() {
-    alone(async {
+fn exhaustive_load_on_three_redis_servers() {
+    run_serially(async {
         let servers = Servers::start(3).unwrap();
         let service = redlocks::open(servers.urls()).unwrap();
-        run(HEAVY, service, servers.urls(), stall(&servers), async || {}).await;
+        assert_survives_load(HEAVY, service, servers.urls(), stall(&servers), async || {}).await;
     });
 }
 
 #[test]
 #[ignore = "slow"]
-fn on_a_cluster() {
-    alone(async {
+fn load_on_redis_cluster() {
+    run_serially(async {
         let cluster = Cluster::start().unwrap();
         let url = format!("redis-cluster://127.0.0.1:{}", cluster[0].port());
         let service = redlocks::open(&url).unwrap();
-        let load = HEAVY_FOR_A_CLUSTER;
-        run(load, service, vec![url], stall(&cluster), async || {}).await;
+        let load = HEAVY_CLUSTER;
+        assert_survives_load(load, service, vec![url], stall(&cluster), async || {}).await;
     });
 }
 
 #[test]
 #[ignore = "slow"]
-fn exhaustive_on_a_postgres_url() {
-    alone(async {
+fn exhaustive_load_on_postgres_url() {
+    run_serially(async {
         let mut server = Postgres::start().unwrap();
         let urls = vec![server.url()];
         let service = redlocks::open(server.url()).unwrap();
-        run(
+        assert_survives_load(
             HEAVY,
             service,
             urls,
@@ -172,38 +173,39 @@ fn exhaustive_on_a_postgres_url() {
 
 #[test]
 #[ignore = "slow"]
-fn on_a_sqlx_pool() {
-    alone(async {
+fn load_on_sqlx_pool() {
+    run_serially(async {
         let mut server = Postgres::start().unwrap();
         let urls = vec![server.url()];
         let pool = sqlx::PgPool::connect(&server.url()).await.unwrap();
-        let service = on(PostgresNode::new(pool.clone()).unwrap());
+        let service = client_with(PostgresNode::new(pool.clone()).unwrap());
         let command = async || {
             sqlx::query("SELECT 1").execute(&pool).await.unwrap();
         };
-        run(HEAVY, service, urls, stall_postgres(&mut server), command).await;
+        assert_survives_load(HEAVY, service, urls, stall_postgres(&mut server), command).await;
     });
 }
 
 #[test]
 #[ignore = "slow"]
-fn exhaustive_on_a_mysql_url() {
-    alone(async {
+fn exhaustive_load_on_mysql_url() {
+    run_serially(async {
         let mut server = MySql::start().unwrap();
         let urls = vec![server.url()];
         let service = redlocks::open(server.url()).unwrap();
         let stall = async {
-            server.stop();
+            server.suspend();
             sleep(SECOND).await;
             server.resume();
         };
-        run(MODERATE, service, urls, stall, async || {}).await;
+        assert_survives_load(MODERATE, service, urls, stall, async || {}).await;
     });
 }
 
-/// Takes the service through all events, while the application sends `command` ten times a second
-/// over the connection that it has given to the service.
-async fn run(
+/// Puts the service through a startup burst, a blocked runtime, a server stall and a mass release.
+/// Throughout, the application sends `command` ten times a second on the connection it shares with
+/// the service.
+async fn assert_survives_load(
     load: Load,
     service: Redlock,
     urls: Vec<String>,
@@ -211,34 +213,34 @@ async fn run(
     command: impl AsyncFn(),
 ) {
     let other = redlocks::builder(urls).unwrap().ttl(HOUR).build().unwrap();
-    let awaited = hold_awaited_locks(&other, load).await;
-    // The runtime is blocked only between two commands, so no event explains a timeout.
+    let contended = hold_contended_locks(&other, load).await;
+    // Only block the runtime between commands, so that the test itself can't cause a timeout.
     let between_commands = tokio::sync::Mutex::new(());
     let application = repeat(async || {
         let _running = between_commands.lock().await;
-        let answered = timeout(COMMAND_TIMEOUT, command()).await;
-        answered.expect("the application's command is answered");
+        let response = timeout(COMMAND_TIMEOUT, command()).await;
+        response.expect("the application's command timed out");
     });
     let short_locks = repeat(async || drop(service.lock("short").await.unwrap()));
     let events = async {
-        println!("everything starts at once");
+        println!("starting all holders and waiters");
         let mut waiters = start_waiters(&service, load);
         let held = hold(&service, "held", load.held_locks).await;
-        check_service(&service, &held, load).await;
+        assert_healthy(&service, &held, load).await;
 
-        println!("the runtime is blocked");
+        println!("blocking the runtime");
         let paused = between_commands.lock().await;
         thread::sleep(3 * SECOND);
         drop(paused);
-        check_service(&service, &held, load).await;
+        assert_healthy(&service, &held, load).await;
 
-        println!("the servers stall");
+        println!("stalling the servers");
         stall.await;
-        check_service(&service, &held, load).await;
+        assert_healthy(&service, &held, load).await;
 
-        println!("all awaited locks are released");
-        assert_none(waiters.try_join_next(), "a waiter has ended early");
-        release(awaited).await;
+        println!("releasing the contended locks");
+        assert_none(waiters.try_join_next(), "a waiter finished early");
+        release(contended).await;
         while let Some(served) = waiters.join_next().await {
             served.unwrap().unwrap();
         }
@@ -254,15 +256,15 @@ async fn run(
     let left: Vec<_> = other.list("").unwrap().try_collect().await.unwrap();
     let mut locks = left.iter().filter(|lock| lock.token().is_some());
     let lock = locks.find(|lock| !lock.resource().is_mark());
-    assert_none(lock, "a lock is left behind");
+    assert_none(lock, "a lock was leaked");
 }
 
 /// Acquires everything that [`start_waiters`] waits for.
-async fn hold_awaited_locks(other: &Redlock, load: Load) -> Vec<Guard> {
+async fn hold_contended_locks(other: &Redlock, load: Load) -> Vec<Guard> {
     let mut guards = hold(other, "awaited", load.waiters).await;
     guards.extend(hold(other, "job", JOBS).await);
-    for number in 0..load.readers {
-        let document = other.rw_lock(format!("document{number}"));
+    for index in 0..load.readers {
+        let document = other.rw_lock(format!("document{index}"));
         guards.push(document.write().await.unwrap());
     }
     let permits = other.semaphore("permits", PERMITS);
@@ -270,51 +272,52 @@ async fn hold_awaited_locks(other: &Redlock, load: Load) -> Vec<Guard> {
     guards
 }
 
-/// Starts tasks that end when they have been served.
+/// Spawns the waiting tasks, each of which exits once it has been served.
 fn start_waiters(service: &Redlock, load: Load) -> JoinSet<Result<(), Error>> {
     let mut tasks = JoinSet::new();
-    for number in 0..load.waiters / 2 {
-        let lock = service.lock(format!("awaited{number}"));
+    for index in 0..load.waiters / 2 {
+        let lock = service.lock(format!("awaited{index}"));
         tasks.spawn(async move { lock.await.map(drop) });
     }
-    for number in load.waiters / 2..load.waiters {
-        let election = service.leader(format!("awaited{number}"));
+    for index in load.waiters / 2..load.waiters {
+        let election = service.leader(format!("awaited{index}"));
         tasks.spawn(async move {
             let has_led = Notify::new();
             let lead = async |_| has_led.notify_one();
             election.run_with_shutdown(has_led.notified(), lead).await
         });
     }
-    for number in 0..load.readers {
-        let document = service.rw_lock(format!("document{number}"));
+    for index in 0..load.readers {
+        let document = service.rw_lock(format!("document{index}"));
         tasks.spawn(async move { document.read().await.map(drop) });
     }
     for _ in 0..2 * PERMITS {
         let permits = service.semaphore("permits", PERMITS);
         tasks.spawn(async move { permits.acquire().await.map(drop) });
     }
-    for number in 0..JOBS {
-        let job = service.once(format!("job{number}"), "tick", HOUR);
+    for index in 0..JOBS {
+        let job = service.once(format!("job{index}"), "tick", HOUR);
         tasks.spawn(async move { job.run(async |_| {}).await.map(Option::unwrap) });
     }
     tasks
 }
 
-/// Checks that the service gets free locks, and keeps its held ones through their next renewal.
-async fn check_service(service: &Redlock, held: &[Guard], load: Load) {
+/// Asserts that the service can acquire uncontended locks and that the `held` locks survive their
+/// next renewal.
+async fn assert_healthy(service: &Redlock, held: &[Guard], load: Load) {
     let free = service.lock("free").try_acquire().await.unwrap();
     release([free.unwrap()]).await;
-    // Nothing renews a lock before its call has returned it. On a slow machine, the loop below can leave
-    // a call unpolled for longer than the default TTL.
-    let fenced = |number| {
-        let lock = service.lock(format!("free{number}")).ttl(HOUR);
+    // Renewal only starts once the call returns a guard, and on a slow machine the loop below can
+    // leave a call unpolled for longer than the default TTL.
+    let fenced = |index| {
+        let lock = service.lock(format!("free{index}")).ttl(HOUR);
         lock.fenced().into_future()
     };
-    let mut guards = stream::iter(0..load.free_locks)
+    let mut guards = stream::iter(0..load.uncontended_locks)
         .map(fenced)
-        .buffer_unordered(load.free_locks);
+        .buffer_unordered(load.uncontended_locks);
     while let Some(guard) = guards.next().await {
-        // Meanwhile, the other calls are not polled.
+        // The other calls aren't polled during this release.
         release([guard.unwrap().into()]).await;
     }
     sleep(4 * SECOND).await;
@@ -324,7 +327,7 @@ async fn check_service(service: &Redlock, held: &[Guard], load: Load) {
 }
 
 async fn hold(client: &Redlock, prefix: &str, count: usize) -> Vec<Guard> {
-    let lock = |number| client.lock(format!("{prefix}{number}")).into_future();
+    let lock = |index| client.lock(format!("{prefix}{index}")).into_future();
     try_join_all((0..count).map(lock)).await.unwrap()
 }
 
@@ -342,13 +345,13 @@ async fn repeat(step: impl AsyncFn()) {
 }
 
 async fn stall(servers: &[Server]) {
-    servers.iter().for_each(Server::stop);
+    servers.iter().for_each(Server::suspend);
     sleep(SECOND).await;
     servers.iter().for_each(Server::resume);
 }
 
 async fn stall_postgres(server: &mut Postgres) {
-    server.stop();
+    server.suspend();
     sleep(SECOND).await;
     server.resume();
 }
@@ -358,7 +361,7 @@ async fn ping(mut connection: impl ConnectionLike) {
     ping.exec_async(&mut connection).await.unwrap();
 }
 
-fn on(node: impl LockNode) -> Redlock {
+fn client_with(node: impl LockNode) -> Redlock {
     Redlock::builder().node(node).build().unwrap()
 }
 
@@ -367,16 +370,16 @@ fn assert_none(found: Option<impl Debug>, problem: &str) {
     assert!(found.is_none(), "{problem}: {found:?}");
 }
 
-/// Runs a test on one thread, while no other test of this program runs.
-fn alone(test: impl Future<Output = ()>) {
+/// Runs `test` on a single-threaded runtime, serialized with the other tests in this binary.
+fn run_serially(test: impl Future<Output = ()>) {
     static RUNNING: Mutex<()> = Mutex::new(());
     let _running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let ended = runtime.block_on(async { timeout(180 * SECOND, test).await });
-    ended.expect("every waiter is served");
+    let result = runtime.block_on(async { timeout(180 * SECOND, test).await });
+    result.expect("timed out before every waiter was served");
 }
 
-/// The stall, and a node timeout.
+/// The length of the stall plus one node timeout.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);

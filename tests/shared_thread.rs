@@ -1,10 +1,11 @@
-//! All clients of a process share one thread, and one more connection for each node.
+//! Verifies against real servers that all clients in a process share one background thread, and one
+//! backup connection per node.
 //!
-//! These tests are a program of their own, and take turns. They count the threads of their process,
-//! and expect warnings that it logs only once.
+//! These tests run serially in their own binary because they count the process's threads and expect
+//! warnings that are only logged once per process.
 
 #![cfg(target_os = "linux")]
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod thread_support;
 
@@ -19,38 +20,38 @@ use redlocks_tests::{
 };
 use tokio::runtime::Builder;
 
-use self::thread_support::{SECOND, count, our_threads, wait_until, warnings_of};
+use self::thread_support::{SECOND, background_threads, capture_warnings, count, wait_until};
 
-/// A node on records has no backup connection, because all its requests run on the thread.
+/// Record stores need no backup connection because all their requests run on the background thread.
 const WITH_BACKUP_CONNECTIONS: [BackendKind; 2] = [BackendKind::Redis, BackendKind::Postgres];
 
 #[test]
 #[ignore = "slow"]
-fn four_hundred_clients_of_a_node_keep_their_locks_with_one_thread_and_one_more_connection() {
+fn four_hundred_clients_renew_with_one_thread_and_one_backup_connection() {
     const TTL: Duration = Duration::from_secs(20);
-    let warnings = warnings_of(async {
-        let stores = WITH_BACKUP_CONNECTIONS.map(BackendKind::start_for_faults);
-        let connections = || stores.each_ref().map(Backend::connections);
+    let warnings = capture_warnings(async {
+        let backends = WITH_BACKUP_CONNECTIONS.map(BackendKind::start_for_faults);
+        let connections = || backends.each_ref().map(Backend::connections);
         let builders = [
-            Redlock::builder().node(RedisNode::open(stores[0].url()).unwrap()),
-            Redlock::builder().node(PostgresNode::open(stores[1].url()).unwrap()),
+            Redlock::builder().node(RedisNode::open(backends[0].url()).unwrap()),
+            Redlock::builder().node(PostgresNode::open(backends[1].url()).unwrap()),
         ];
         let mut clients = Vec::new();
         for builder in builders {
             let builder = builder.ttl(TTL).renewal(Renewal::every(2 * SECOND));
-            let tenant = |number| builder.clone().key_prefix(format!("{number}:")).build();
-            clients.extend((0..400).map(|number| tenant(number).unwrap()));
+            let tenant = |index| builder.clone().key_prefix(format!("{index}:")).build();
+            clients.extend((0..400).map(|index| tenant(index).unwrap()));
         }
         let lock = async |client: &Redlock| client.lock("job").await.unwrap();
         let guards = join_all(clients.iter().map(lock)).await;
 
-        // The runtime is blocked for longer than the TTL. Meanwhile, the servers stall.
+        // Block the runtime for longer than the TTL, and stall the servers for part of that time.
         thread::sleep(2 * SECOND);
-        stores.iter().for_each(Backend::stop);
+        backends.iter().for_each(Backend::suspend);
         thread::sleep(4 * SECOND);
-        stores.iter().for_each(Backend::resume);
+        backends.iter().for_each(Backend::resume);
         thread::sleep(TTL - 4 * SECOND);
-        assert_eq!((our_threads(), connections()), (1, [2, 2]));
+        assert_eq!((background_threads(), connections()), (1, [2, 2]));
         for guard in &guards {
             guard.check().unwrap();
         }
@@ -63,38 +64,38 @@ fn four_hundred_clients_of_a_node_keep_their_locks_with_one_thread_and_one_more_
 
 #[test]
 #[ignore = "slow"]
-fn a_thousand_clients_leave_no_connection() {
-    warnings_of(async {
-        // PostgreSQL starts a process for each connection, so it gets fewer of the clients.
-        for (store, clients) in WITH_BACKUP_CONNECTIONS
+fn dropped_clients_do_not_leak_connections() {
+    capture_warnings(async {
+        // Use fewer clients on PostgreSQL, which forks a process per connection.
+        for (backend, clients) in WITH_BACKUP_CONNECTIONS
             .map(BackendKind::start)
             .iter()
             .zip([1_000, 50])
         {
-            for number in 0..clients {
-                let redlock = redlocks::open(store.url()).unwrap();
-                let lock = redlock.lock(number.to_string());
+            for index in 0..clients {
+                let redlock = redlocks::open(backend.url()).unwrap();
+                let lock = redlock.lock(index.to_string());
                 let guard = lock.renewal(Renewal::every(SECOND / 10)).await.unwrap();
-                assert_eq!(our_threads(), 1);
-                // The first client is blocked until its thread has connected too.
-                while number == 0 && store.connections() < 2 {
+                assert_eq!(background_threads(), 1);
+                // Block the first client until the background thread has connected too.
+                while index == 0 && backend.connections() < 2 {
                     guard.check().unwrap();
                     thread::sleep(SECOND / 100);
                 }
             }
-            wait_until("all connections close", || store.connections() == 0).await;
+            wait_until("all connections close", || backend.connections() == 0).await;
         }
     });
 }
 
 #[test]
 fn blocking_and_async_clients_share_a_thread_that_outlives_their_connections() {
-    warnings_of(async {
+    capture_warnings(async {
         let server = Server::start().unwrap();
         let first = blocking::open(server.url()).unwrap();
         let second = blocking::open(server.url()).unwrap();
         let guard = redlocks::open(server.url()).unwrap().lock("a").await;
-        assert_eq!(our_threads(), 1);
+        assert_eq!(background_threads(), 1);
         drop((first, guard.unwrap()));
         let lock = thread::spawn(move || second.lock("b").unwrap().release().unwrap());
         assert!(lock.join().unwrap().is_released());
@@ -102,21 +103,22 @@ fn blocking_and_async_clients_share_a_thread_that_outlives_their_connections() {
             server.connections().unwrap().is_empty()
         })
         .await;
-        assert_eq!(our_threads(), 1);
+        assert_eq!(background_threads(), 1);
     });
 }
 
-on_each_backend!(sync a_shared_node_keeps_its_connection_when_the_last_client_is_gone);
-/// Each runtime ends before its release. So the thread sends that, and opens the node's connection.
-fn a_shared_node_keeps_its_connection_when_the_last_client_is_gone(kind: BackendKind) {
-    warnings_of(async {
-        let store = kind.start();
-        let builder = redlocks::builder(store.url()).unwrap();
-        let call = move |number: u32| {
+on_each_backend!(sync shared_node_stays_usable_after_last_client_is_dropped);
+/// Each runtime shuts down before it can release its lock, so the background thread opens the
+/// node's connection and sends the release.
+fn shared_node_stays_usable_after_last_client_is_dropped(kind: BackendKind) {
+    capture_warnings(async {
+        let backend = kind.start();
+        let builder = redlocks::builder(backend.url()).unwrap();
+        let call = move |index: u32| {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
                 let redlock = builder.clone().build().unwrap();
-                let guard = redlock.lock(number.to_string()).try_acquire().await;
+                let guard = redlock.lock(index.to_string()).try_acquire().await;
                 drop(guard.unwrap().unwrap());
             });
         };

@@ -1,19 +1,20 @@
-//! The blocking API in the destructors of a thread that is ending.
+//! Verifies that the blocking API is safe to call from thread-local destructors, using in-memory
+//! nodes.
 //!
-//! This test is a program of its own. Once any test of a process has paused tokio's clock, reading
-//! the clock needs a thread-local of tokio, and panics after that has been destroyed.
+//! This test has its own binary. Once any test in a process has paused Tokio's clock, reading the
+//! clock accesses a Tokio thread-local, and panics if it has already been destroyed.
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::{cell::RefCell, sync::mpsc, thread, time::Duration};
 
 use redlock_testkit::MemoryNode;
 use redlocks::{Error, blocking::Redlock};
 
-/// One thread-local is created before tokio's and one after. Whatever the order of destruction, one
-/// of them is dropped after tokio's.
+/// One thread-local is initialized before Tokio's and one after, so that one of them outlives
+/// Tokio's regardless of destruction order.
 #[test]
-fn blocking_calls_in_a_destructor_of_an_ending_thread_work_or_return_an_error() {
+fn blocking_calls_in_thread_local_destructor_succeed_or_return_an_error() {
     let nodes = ["a", "b", "c"].map(MemoryNode::named);
     let builder = redlocks::Redlock::builder().nodes(nodes.clone());
     let redlock = Redlock::new(builder.ttl(LONG)).unwrap();
@@ -34,12 +35,12 @@ fn blocking_calls_in_a_destructor_of_an_ending_thread_work_or_return_an_error() 
     let first = destructor("first");
     let second = destructor("second");
     let lock = redlock.lock_options("r");
-    let ending = thread::spawn(move || {
+    let exiting = thread::spawn(move || {
         FIRST_VALUE.set(Some(OnDrop(Some(Box::new(first)))));
         drop(lock.acquire().unwrap());
         SECOND_VALUE.set(Some(OnDrop(Some(Box::new(second)))));
     });
-    ending.join().unwrap();
+    exiting.join().unwrap();
     let both: Vec<_> = receiver.try_iter().collect();
     let refused = both.iter().filter(|results| {
         results.iter().all(

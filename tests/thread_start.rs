@@ -1,9 +1,9 @@
-//! The thread of a process cannot be started.
+//! Verifies that locks on a real Redis server still work when the background thread fails to start.
 //!
-//! This test is a program of its own, because the thread never ends once it has started.
+//! This test has its own binary because the thread never exits once it has started.
 
 #![cfg(target_os = "linux")]
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod thread_support;
 
@@ -11,14 +11,14 @@ use redlocks::Renewal;
 use redlocks_tests::server::Server;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use self::thread_support::{count, our_threads, wait_until, warnings_of};
+use self::thread_support::{background_threads, capture_warnings, count, wait_until};
 
 #[test]
-fn a_thread_that_cannot_start_is_one_warning_and_a_later_lock_starts_it() {
-    let warnings = warnings_of(async {
+fn thread_start_failure_warns_once_and_is_retried_by_later_lock() {
+    let warnings = capture_warnings(async {
         let server = Server::start().unwrap();
         let redlock = redlocks::open(server.url()).unwrap();
-        // Connects, but needs no thread.
+        // Open the connection without starting the background thread.
         let _first = redlock.lock("a").renewal(Renewal::off()).await.unwrap();
         let limit = getrlimit(Resource::Nofile);
         let current = Some(0);
@@ -26,9 +26,9 @@ fn a_thread_that_cannot_start_is_one_warning_and_a_later_lock_starts_it() {
         let without_thread = [redlock.lock("b").await, redlock.lock("c").await];
         setrlimit(Resource::Nofile, limit).unwrap();
         let _guards = without_thread.map(Result::unwrap);
-        wait_until("failed threads end", || our_threads() == 0).await;
+        wait_until("the failed threads exit", || background_threads() == 0).await;
         let _last = redlock.lock("d").await.unwrap();
-        assert_eq!(our_threads(), 1);
+        assert_eq!(background_threads(), 1);
     });
     assert_eq!(
         count(&warnings, "cannot start the background thread"),

@@ -1,4 +1,4 @@
-//! Observes the threads and warnings of a process, for `shared_thread` and `thread_start`.
+//! Helpers for counting threads and capturing warnings in `shared_thread` and `thread_start`.
 
 use std::{
     fs,
@@ -13,10 +13,10 @@ use tracing_subscriber::{
     layer::{Context, SubscriberExt},
 };
 
-/// Runs a scenario while no other one runs, and returns the warnings of the calling thread.
-pub(crate) fn warnings_of(scenario: impl Future<Output = ()>) -> Vec<String> {
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+/// Runs `scenario`, serialized with all others, and returns the warnings logged on this thread.
+pub(crate) fn capture_warnings(scenario: impl Future<Output = ()>) -> Vec<String> {
+    static SERIAL: Mutex<()> = Mutex::new(());
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let warnings = Warnings::default();
     let subscriber = tracing_subscriber::registry().with(warnings.clone());
     tracing::subscriber::with_default(subscriber, || {
@@ -39,20 +39,23 @@ impl<S: Subscriber> Layer<S> for Warnings {
     }
 }
 
-pub(crate) fn count(lines: &[String], start: &str) -> usize {
-    lines.iter().filter(|line| line.starts_with(start)).count()
+pub(crate) fn count(lines: &[String], prefix: &str) -> usize {
+    lines.iter().filter(|line| line.starts_with(prefix)).count()
 }
 
-/// Waits for at most a minute.
+/// Polls `condition` until it returns `true`, panicking after a minute.
 pub(crate) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < 60 * SECOND, "waited until {what}");
+        assert!(
+            started.elapsed() < 60 * SECOND,
+            "timed out waiting until {what}"
+        );
         sleep(SECOND / 4).await;
     }
 }
 
-pub(crate) fn our_threads() -> usize {
+pub(crate) fn background_threads() -> usize {
     fs::read_dir("/proc/self/task")
         .unwrap()
         .filter_map(|task| fs::read_to_string(task.ok()?.path().join("comm")).ok())

@@ -1,3 +1,5 @@
+//! Implements `--awake`, which stops CPUs from idling during a benchmark.
+
 use std::{
     env,
     hint::black_box,
@@ -8,18 +10,18 @@ use std::{
 
 use crate::Failure;
 
-/// Keeps all processors busy until this is dropped, with one process each at the lowest priority.
+/// Runs a lowest-priority busy loop for each CPU until dropped.
 ///
-/// On a virtual machine, waking an idle processor can take longer than everything that is measured
-/// here, and its frequency depends on unrelated details. On a machine with other work, processors
-/// are rarely idle.
+/// On a virtual machine, waking an idle CPU can take longer than the operation being measured, and
+/// how often that happens depends on unrelated factors. A machine under real load rarely has idle
+/// CPUs.
 pub(crate) struct Awake(Vec<Child>);
 
 impl Awake {
     pub(crate) fn start() -> Result<Self, Failure> {
         let mut awake = Self(Vec::new());
         for _ in 0..thread::available_parallelism()?.get() {
-            // The child ends when its input closes, even if this process is killed.
+            // The child exits when its stdin closes, even if this process is killed.
             let child = Command::new(env::current_exe()?)
                 .arg("spin")
                 .stdin(Stdio::piped())
@@ -33,14 +35,14 @@ impl Awake {
 impl Drop for Awake {
     fn drop(&mut self) {
         for child in &mut self.0 {
-            // An error means that the process has ended.
+            // These only fail if the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
-/// Keeps one processor busy. Each child process runs this.
+/// Spins until stdin closes. This is the entry point for [`Awake`]'s child processes.
 pub(crate) fn spin() -> Result<(), Failure> {
     rustix::process::nice(LOWEST_PRIORITY)?;
     let input = thread::spawn(|| io::copy(&mut io::stdin(), &mut io::sink()));

@@ -1,4 +1,4 @@
-//! The clients that are compared. Each is a [`LockClient`].
+//! The lock clients being compared, behind the common [`LockClient`] trait.
 
 mod lease_row;
 #[cfg(feature = "peers")]
@@ -19,69 +19,70 @@ use self::{
 };
 use crate::Failure;
 
-/// A client that locks resources.
+/// A lock implementation that can be benchmarked.
 #[async_trait]
 pub(crate) trait LockClient: Send + Sync {
-    /// Waits until the lock is acquired.
+    /// Acquires the lock on `resource`.
     async fn acquire(&self, resource: &str) -> Result<Box<dyn HeldLock>, Failure>;
 
-    /// Acquires and releases a free lock. Returns whether the client has reported success.
+    /// Runs one uncontended lock/unlock cycle and returns whether the client reported success.
     ///
-    /// Clients without separate calls for that implement this method.
-    async fn pair(&self, resource: &str) -> Result<bool, Failure> {
+    /// Clients that can't acquire and release in separate calls override this method.
+    async fn cycle(&self, resource: &str) -> Result<bool, Failure> {
         Ok(self.acquire(resource).await?.release().await)
     }
 
-    /// Waits until all background work has ended, if the client reports that.
+    /// Waits for background work to finish, if the client provides a way to do so.
     async fn flush(&self) {}
 }
 
-/// A lock that is held.
+/// A lock acquired by a [`LockClient`].
 #[async_trait]
 pub(crate) trait HeldLock: Send {
-    /// Releases the lock, and returns when the client's own call returns. The result is whether the
-    /// client has reported success, or true if it reports nothing.
+    /// Releases the lock, waiting only as long as the client's own release call does.
+    ///
+    /// Returns whether the client reported success, or `true` if it doesn't report an outcome.
     async fn release(self: Box<Self>) -> bool;
 }
 
-/// All clients.
+/// Identifies a [`LockClient`] implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 pub(crate) enum ClientKind {
-    /// Code without a lock library, over redis-rs. All clients are compared with it.
+    /// Raw redis-rs commands without a lock library. Other results are relative to this client.
     Raw,
-    /// The same, with the requests of many tasks in one pipeline.
+    /// Raw redis-rs commands, pipelined across tasks.
     RawPipelined,
     /// `redlocks` with the default settings.
     Redlocks,
-    /// Code without a lock library, over fred.
+    /// Raw `fred` commands without a lock library.
     RawFred,
-    /// `redlocks` over fred.
+    /// `redlocks` with `fred`.
     RedlocksFred,
-    /// `redlocks` over deadpool-redis.
+    /// `redlocks` with a deadpool-redis pool.
     RedlocksDeadpool,
-    /// `redlocks` with nodes in memory, as many as there are servers.
+    /// `redlocks` with an in-memory node in place of each server.
     RedlocksMemory,
     /// `redlocks` on PostgreSQL.
     #[value(hide = true)]
     RedlocksPostgres,
-    /// An advisory lock of PostgreSQL. Only `hot-lock` starts a server for it.
+    /// A PostgreSQL advisory lock. Only used by `hot-lock`.
     #[value(hide = true)]
     AdvisoryLock,
     /// Advisory locks with a connection for each concurrent request. Only used by `per-key`.
     #[value(hide = true)]
     AdvisoryLockPool,
-    /// Two plain statements on a row of PostgreSQL. Only `postgres` starts a server for it.
+    /// A hand-written lease row on PostgreSQL. Only used by `postgres`.
     #[value(hide = true)]
     LeaseRow,
     /// `redlocks` on MySQL.
     #[value(hide = true)]
     RedlocksMysql,
-    /// Two plain statements on a row of MySQL. Only `mysql` starts a server for it.
+    /// A hand-written lease row on MySQL. Only used by `mysql`.
     #[value(hide = true)]
     MysqlLeaseRow,
     #[cfg(feature = "peers")]
     Rslock,
-    /// `rslock` without Nagle's algorithm.
+    /// `rslock` with `TCP_NODELAY`.
     #[cfg(feature = "peers")]
     RslockNodelay,
     /// `rslock` with `TCP_NODELAY` and a 10 ms retry delay. Only used by `per-key`.
@@ -92,10 +93,10 @@ pub(crate) enum ClientKind {
     DistributedLockRedis,
     #[cfg(feature = "peers")]
     RedisLock,
-    /// `redis-lock` without Nagle's algorithm.
+    /// `redis-lock` with `TCP_NODELAY`.
     #[cfg(feature = "peers")]
     RedisLockNodelay,
-    /// `redlock`, which blocks the thread that calls it.
+    /// `redlock`, which blocks the calling thread.
     #[cfg(feature = "peers")]
     Redlock,
 }
@@ -110,20 +111,20 @@ impl ClientKind {
         })
     }
 
-    /// The name in tables.
+    /// Returns the row label used in reports.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Raw => "raw loop, redis-rs",
-            Self::RawPipelined => "raw loop, redis-rs, in pipelines",
+            Self::RawPipelined => "raw loop, redis-rs, pipelined",
             Self::Redlocks => "**redlocks, redis-rs**",
             Self::RawFred => "raw loop, fred",
             Self::RedlocksFred => "**redlocks, fred**",
             Self::RedlocksDeadpool => "**redlocks, deadpool-redis**",
-            Self::RedlocksMemory => "redlocks, nodes in memory",
+            Self::RedlocksMemory => "redlocks, in-memory nodes",
             Self::RedlocksPostgres => "**redlocks, PostgreSQL**",
             Self::AdvisoryLock | Self::AdvisoryLockPool => "PostgreSQL advisory lock",
             Self::RedlocksMysql => "**redlocks, MySQL**",
-            Self::LeaseRow | Self::MysqlLeaseRow => "a plain lease row, 64 connections",
+            Self::LeaseRow | Self::MysqlLeaseRow => "hand-written lease row, 64 connections",
             #[cfg(feature = "peers")]
             Self::Rslock => "rslock",
             #[cfg(feature = "peers")]
@@ -141,25 +142,25 @@ impl ClientKind {
         }
     }
 
-    /// Whether this is `redlocks` with one of its Redis clients.
-    pub(crate) const fn is_redlocks_on_servers(self) -> bool {
+    /// Returns `true` for `redlocks` with any of its Redis client libraries.
+    pub(crate) const fn is_redlocks_on_redis(self) -> bool {
         matches!(
             self,
             Self::Redlocks | Self::RedlocksFred | Self::RedlocksDeadpool
         )
     }
 
-    /// Creates a client for the servers with these URLs.
+    /// Creates a client for the servers at `urls`.
     pub(crate) async fn connect(self, urls: &[String]) -> Result<Box<dyn LockClient>, Failure> {
         Ok(match self {
             Self::Raw => Box::new(RawLoop::<raw::RedisRs>::connect(urls).await?),
             Self::RawPipelined => Box::new(RawLoop::<raw::Pipelined>::connect(urls).await?),
             Self::RawFred => Box::new(RawLoop::<raw::Fred>::connect(urls).await?),
-            Self::Redlocks => redlocks::over_redis_rs(urls)?,
-            Self::RedlocksFred => redlocks::over_fred(urls)?,
-            Self::RedlocksDeadpool => redlocks::over_deadpool(urls)?,
-            Self::RedlocksMemory => redlocks::over_memory(urls.len())?,
-            Self::RedlocksPostgres | Self::RedlocksMysql => redlocks::over_database(urls)?,
+            Self::Redlocks => redlocks::with_redis_rs(urls)?,
+            Self::RedlocksFred => redlocks::with_fred(urls)?,
+            Self::RedlocksDeadpool => redlocks::with_deadpool(urls)?,
+            Self::RedlocksMemory => redlocks::in_memory(urls.len())?,
+            Self::RedlocksPostgres | Self::RedlocksMysql => redlocks::with_database(urls)?,
             Self::AdvisoryLock => postgres::connect(urls).await?,
             Self::AdvisoryLockPool => postgres::connect_pool(urls).await?,
             Self::LeaseRow => lease_row::connect::<PostgresSession>(urls).await?,
@@ -182,5 +183,5 @@ impl ClientKind {
     }
 }
 
-/// The TTL of all clients that have one. It is the default of `redlocks`.
+/// The TTL for every client that takes one, chosen to match the `redlocks` default.
 const TTL: Duration = Duration::from_secs(10);

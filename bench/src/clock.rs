@@ -1,3 +1,5 @@
+//! Monotonic timestamps that can be compared across processes.
+
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
@@ -11,15 +13,15 @@ pub(crate) struct Instant(u64);
 impl Instant {
     pub(crate) fn now() -> Self {
         let time = clock_gettime(ClockId::Monotonic);
-        // The clock starts with the machine, so no part is negative.
+        // The clock counts up from boot, so neither field is negative.
         Self(time.tv_sec.unsigned_abs() * 1_000_000_000 + time.tv_nsec.unsigned_abs() as u64)
     }
 
-    pub(crate) fn after(self, by: Duration) -> Self {
-        Self(self.0 + nanos(by))
+    pub(crate) fn after(self, duration: Duration) -> Self {
+        Self(self.0 + nanos(duration))
     }
 
-    /// The time since `earlier`, or zero if that is later.
+    /// Returns the time elapsed since `earlier`, saturating at zero.
     pub(crate) const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -30,7 +32,7 @@ impl Instant {
     }
 }
 
-/// Whole nanoseconds. 64 bits are enough for centuries.
+/// Converts `duration` to nanoseconds. A `u64` is enough for centuries.
 pub(crate) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! Many processes compete for one resource.
+//! The contended workload, in which many processes compete for one lock.
 
 use std::{sync::Arc, thread, time::Duration};
 
@@ -11,11 +11,11 @@ use tokio::{
 
 use crate::{Failure, client::LockClient, clock::Instant, series::Series};
 
-/// Many workers compete for a resource at the same time.
+/// A workload that has every worker lock the same resource over the same time window.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Contest {
+pub(crate) struct ContendedLoad {
     resource: String,
-    /// The number of tasks in each worker.
+    /// The number of tasks per worker.
     tasks: usize,
     /// How long a task holds the lock.
     hold: Duration,
@@ -23,19 +23,19 @@ pub(crate) struct Contest {
     until: Instant,
 }
 
-/// One acquire of a task.
+/// The timestamps of a single acquisition attempt.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Attempt {
     started: Instant,
-    /// When the acquire returned, and when the release was called. `None` if the contest ended
-    /// before.
+    /// The start and end of the critical section, or `None` if the task was still waiting at the
+    /// deadline.
     held: Option<(Instant, Instant)>,
 }
 
-impl Contest {
-    /// A contest that starts shortly after this call, and lasts for `length`.
+impl ContendedLoad {
+    /// Creates a workload that starts after [`START_DELAY`] and runs for `length`.
     pub(crate) fn new(resource: String, tasks: usize, hold: Duration, length: Duration) -> Self {
-        let from = Instant::now().after(START);
+        let from = Instant::now().after(START_DELAY);
         Self {
             resource,
             tasks,
@@ -49,8 +49,8 @@ impl Contest {
         self.until
     }
 
-    /// Runs the tasks of one worker. Each repeatedly acquires, holds and releases the lock until
-    /// the contest ends.
+    /// Runs one worker's tasks, which acquire, hold and release the lock in a loop until the
+    /// deadline.
     pub(crate) async fn run(self, client: &Arc<dyn LockClient>) -> Result<Vec<Attempt>, Failure> {
         sleep(self.from.since(Instant::now())).await;
         let tasks = (0..self.tasks).map(|_| self.run_task(client.as_ref()));
@@ -64,12 +64,12 @@ impl Contest {
         let mut attempts = Vec::new();
         loop {
             let started = Instant::now();
-            let left = self.until.since(started);
-            if left.is_zero() {
+            let remaining = self.until.since(started);
+            if remaining.is_zero() {
                 return Ok(attempts);
             }
-            // If the contest ends, this drops the acquire, which then cleans up in the background.
-            let Ok(acquired) = timeout(left, client.acquire(&self.resource)).await else {
+            // Reaching the deadline cancels the acquisition, which cleans up in the background.
+            let Ok(acquired) = timeout(remaining, client.acquire(&self.resource)).await else {
                 attempts.push(Attempt {
                     started,
                     held: None,
@@ -78,8 +78,8 @@ impl Contest {
             };
             let lock = acquired?;
             let from = Instant::now();
-            // In another thread, because a sleep of a millisecond with tokio can take two. A busy
-            // loop would take a processor from the waiting processes.
+            // Sleep on a blocking thread, because a 1 ms Tokio sleep can take 2 ms and spinning
+            // would take a CPU away from the waiters.
             spawn_blocking(move || thread::sleep(hold)).await?;
             attempts.push(Attempt {
                 started,
@@ -90,24 +90,24 @@ impl Contest {
     }
 }
 
-/// How the lock was distributed in one contest.
+/// The combined results from all workers that ran a [`ContendedLoad`].
 #[derive(Debug)]
-pub(crate) struct ContestResult {
-    /// How long each acquire took, in milliseconds. For those that had not ended, the time until
-    /// the end of the contest.
+pub(crate) struct ContentionResult {
+    /// Acquisition latencies in milliseconds. An unfinished acquisition counts as waiting until the
+    /// deadline.
     pub(crate) waits: Series,
     /// The number of acquisitions.
     acquired: usize,
-    /// How often there were two holders at the same time.
+    /// The number of mutual exclusion violations.
     pub(crate) overlaps: usize,
 }
 
-impl ContestResult {
-    /// The result of a contest with these attempts of each process.
-    pub(crate) fn of(attempts: &[Vec<Attempt>], end: Instant) -> Self {
+impl ContentionResult {
+    /// Summarizes `attempts`, which contains one list per process.
+    pub(crate) fn from_attempts(attempts: &[Vec<Attempt>], end: Instant) -> Self {
         let wait = |attempt: &Attempt| {
-            let ended = attempt.held.map_or(end, |(from, _)| from);
-            ended.since(attempt.started).as_secs_f64() * 1e3
+            let wait_end = attempt.held.map_or(end, |(from, _)| from);
+            wait_end.since(attempt.started).as_secs_f64() * 1e3
         };
         let mut holds: Vec<_> = attempts
             .iter()
@@ -115,11 +115,11 @@ impl ContestResult {
             .filter_map(|attempt| attempt.held)
             .collect();
         holds.sort_unstable();
-        let pairs = holds.iter().zip(holds.iter().skip(1));
+        let consecutive = holds.iter().zip(holds.iter().skip(1));
         Self {
             waits: attempts.iter().flatten().map(wait).collect(),
             acquired: holds.len(),
-            overlaps: pairs.filter(|(one, next)| next.0 < one.1).count(),
+            overlaps: consecutive.filter(|(one, next)| next.0 < one.1).count(),
         }
     }
 
@@ -128,8 +128,8 @@ impl ContestResult {
     }
 }
 
-/// The contest starts this long after the request is sent, when all processes have received it.
-const START: Duration = Duration::from_millis(50);
+/// Gives every worker time to receive the request before the workload starts.
+const START_DELAY: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 mod tests {
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_result_of_a_contest_follows_from_the_attempts() {
+    fn result_reports_acquisitions_and_wait_times() {
         let one = vec![attempt(0, 1, 2), attempt(2, 3, 4), attempt(4, 5, 6)];
         let other = vec![
             attempt(0, 7, 9),
@@ -153,7 +153,7 @@ mod tests {
                 held: None,
             },
         ];
-        let result = ContestResult::of(&[one, other], Instant::at_millis(10));
+        let result = ContentionResult::from_attempts(&[one, other], Instant::at_millis(10));
         assert_eq!((result.acquired, result.overlaps), (4, 0));
         assert_eq!(
             (result.waits.median(), result.waits.quantile(1.0)),
@@ -162,10 +162,10 @@ mod tests {
     }
 
     #[test]
-    fn two_holders_at_the_same_time_are_detected() {
+    fn mutual_exclusion_violation_is_detected() {
         let attempts = [vec![attempt(0, 1, 4)], vec![attempt(0, 3, 5)]];
         assert_eq!(
-            ContestResult::of(&attempts, Instant::at_millis(10)).overlaps,
+            ContentionResult::from_attempts(&attempts, Instant::at_millis(10)).overlaps,
             1
         );
     }

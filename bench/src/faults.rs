@@ -1,4 +1,4 @@
-//! Acquires and releases while one of five servers hangs or has ended.
+//! Measures lock/unlock latency while one of five servers is unresponsive or down.
 
 use std::time::Duration;
 
@@ -10,56 +10,56 @@ use crate::{
     client::ClientKind,
     load::Load,
     machine,
-    report::{Report, Table, number, with_spread},
+    report::{Report, Table, number, with_quartiles},
 };
 
 pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     let rounds = if settings.quick { 3 } else { 15 };
-    // One set of servers stays healthy, in one a server hangs, and in one a server ends.
+    // The first set stays healthy. One server will hang in the second, and shut down in the third.
     let sets = [Servers::start(5)?, Servers::start(5)?, Servers::start(5)?];
     let machine = machine::describe(&sets[0][0])?;
     let mut cases = Vec::new();
     for kind in ClientKind::for_redis() {
-        // Nodes in memory have no server that could fail.
+        // In-memory nodes have no server to fail.
         if kind != ClientKind::RedlocksMemory {
             for servers in &sets {
                 cases.push(Case::start(kind, None, servers, settings.threads)?);
             }
         }
     }
-    // By now, all clients are connected.
-    sets[1][4].stop();
-    // An error means that the server has closed the connection.
+    // Inject the faults now that every client is connected.
+    sets[1][4].suspend();
+    // The server closes the connection instead of replying, so an error is expected.
     let _ = sets[2][4].cmd::<()>(&["SHUTDOWN", "NOSAVE"]);
     run_rounds(&mut cases, rounds, |case| case.measure(LOAD, &[]))?;
 
-    let mut report = Report::new("One server of five that fails", &machine);
+    let mut report = Report::new("Single-server failure", &machine);
     let columns = [
         "",
-        "healthy",
-        "one hangs",
+        "Healthy",
+        "One unresponsive",
         "×",
         "p99",
-        "failed",
-        "one ended",
+        "Failed",
+        "One down",
         "×",
         "p99",
-        "failed",
+        "Failed",
     ];
     let mut table = Table::new(
-        "A cycle on five servers: medians (and quartiles), µs",
+        "Lock/unlock latency on five servers: median (quartiles) in µs",
         &columns,
     );
-    for of_kind in cases.chunks_exact(sets.len()) {
-        let healthy = of_kind[0].series(1, |round| round.latency);
-        let name = of_kind[0].kind.name();
-        let mut row = vec![name.to_owned(), with_spread(&healthy)];
-        for case in &of_kind[1..] {
+    for client_cases in cases.chunks_exact(sets.len()) {
+        let healthy = client_cases[0].series(1, |round| round.latency);
+        let name = client_cases[0].kind.name();
+        let mut row = vec![name.to_owned(), with_quartiles(&healthy)];
+        for case in &client_cases[1..] {
             let latency = case.series(1, |round| round.latency);
-            let slower = latency.over(&healthy);
+            let slowdown = latency.relative_to(&healthy);
             row.extend([
-                with_spread(&latency),
-                with_spread(&slower),
+                with_quartiles(&latency),
+                with_quartiles(&slowdown),
                 number(case.series(1, |round| round.p99).median()),
                 case.sum(1, |round| round.failed).to_string(),
             ]);

@@ -1,3 +1,5 @@
+//! The uncontended workload, in which every task locks its own resource.
+
 use std::{
     process,
     sync::Arc,
@@ -11,29 +13,34 @@ use tokio::{task::yield_now, time::timeout};
 
 use crate::{Failure, client::LockClient};
 
-/// Tasks that repeatedly acquire and release, each with its own resource.
+/// A workload whose tasks run lock/unlock cycles back to back.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Load {
     pub(crate) tasks: usize,
-    /// The time before the measurement. By its end, the tasks are no longer synchronized.
+    /// The unmeasured ramp-up period, which lets the tasks drift out of lockstep.
     pub(crate) ramp: Duration,
-    /// The time of the measurement.
+    /// The length of the measurement window.
     pub(crate) window: Duration,
 }
 
+/// The results of running a [`Load`]. The serialized field names must stay compatible with older
+/// `--baseline` builds.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LoadResult {
-    /// How long each pair took that began in the window.
-    pub(crate) pairs: Vec<Duration>,
-    /// The number of pairs that ended in the window.
-    pub(crate) ended: u32,
-    /// The number of all pairs, including those outside of the window.
-    pub(crate) all: u32,
-    /// Acquires that failed, and releases that were not confirmed.
+    /// The latency of each cycle that started within the window.
+    #[serde(rename = "pairs")]
+    pub(crate) latencies: Vec<Duration>,
+    /// The number of cycles that completed within the window.
+    #[serde(rename = "ended")]
+    pub(crate) completed: u32,
+    /// The total number of successful cycles, including those outside the window.
+    #[serde(rename = "all")]
+    pub(crate) total: u32,
+    /// The number of failed acquisitions and unconfirmed releases.
     pub(crate) failed: u32,
-    /// Tasks that had not ended long after the window.
+    /// The number of tasks still running [`STUCK_TIMEOUT`] after the window closed.
     pub(crate) stuck: u32,
-    /// The processor time of this process for all pairs, including background work.
+    /// The process's CPU time across all cycles, including background work.
     pub(crate) cpu: Duration,
 }
 
@@ -47,34 +54,34 @@ impl Load {
             let resource = self.resource(task);
             tokio::spawn(async move {
                 let mut result = LoadResult::default();
-                let pairs = run_task(client.as_ref(), &resource, window, &mut result);
-                let in_time = timeout(self.ramp + self.window + TIMEOUT, pairs).await;
-                result.stuck = u32::from(in_time.is_err());
+                let cycles = run_task(client.as_ref(), &resource, window, &mut result);
+                let finished = timeout(self.ramp + self.window + STUCK_TIMEOUT, cycles).await;
+                result.stuck = u32::from(finished.is_err());
                 result
             })
         });
         let mut sum = LoadResult::default();
         for result in try_join_all(tasks).await? {
-            sum.pairs.extend(result.pairs);
-            sum.ended += result.ended;
-            sum.all += result.all;
+            sum.latencies.extend(result.latencies);
+            sum.completed += result.completed;
+            sum.total += result.total;
             sum.failed += result.failed;
             sum.stuck += result.stuck;
         }
-        // While a server hangs, background work may not end.
-        let _ = timeout(TIMEOUT, client.flush()).await;
+        // Background work may never finish while a server is unresponsive.
+        let _ = timeout(STUCK_TIMEOUT, client.flush()).await;
         sum.cpu = cpu_time().saturating_sub(before);
         Ok(sum)
     }
 
-    /// Each process has its own names. Some clients leave keys on a minority of the servers, which
-    /// would slow down the next client.
+    /// Returns a resource name unique to this process and task. Some clients leak keys on a
+    /// minority of servers, which would slow down the next client if names were shared.
     fn resource(self, task: usize) -> String {
         format!("{:07}:{}:{task}", process::id(), self.tasks)
     }
 }
 
-/// Runs one task until the window ends.
+/// Runs lock/unlock cycles on `resource` until the window closes.
 async fn run_task(
     client: &dyn LockClient,
     resource: &str,
@@ -83,35 +90,35 @@ async fn run_task(
 ) {
     let mut start = Instant::now();
     while start < until {
-        let released = client.pair(resource).await.unwrap_or(false);
-        let ended = Instant::now();
+        let released = client.cycle(resource).await.unwrap_or(false);
+        let end = Instant::now();
         if released {
-            result.all += 1;
-            result.ended += u32::from(from <= ended && ended < until);
+            result.total += 1;
+            result.completed += u32::from(from <= end && end < until);
             if from <= start {
-                result.pairs.push(ended - start);
+                result.latencies.push(end - start);
             }
         } else {
             result.failed += 1;
-            // The call may have failed without waiting.
+            // The call may have failed without yielding, so give other tasks a chance to run.
             yield_now().await;
         }
-        start = ended;
+        start = end;
     }
 }
 
-/// The processor time of this process, including all its threads.
+/// Returns the CPU time used by all threads in this process.
 fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
-    // It starts at zero, so no part is negative.
+    // The clock counts up from zero, so neither field is negative.
     Duration::new(
         time.tv_sec.unsigned_abs(),
         time.tv_nsec.unsigned_abs() as u32,
     )
 }
 
-/// A task that has not ended this long after the window is stuck.
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a task may overrun the window before it counts as stuck.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[cfg(test)]
 mod tests {
@@ -119,7 +126,7 @@ mod tests {
     use crate::{client::ClientKind, worker::runtime};
 
     #[test]
-    fn a_load_counts_the_pairs_of_its_tasks() {
+    fn load_counts_cycles_within_measurement_window() {
         let ms = Duration::from_millis;
         let load = Load {
             tasks: 2,
@@ -135,18 +142,18 @@ mod tests {
             load.run(&client.into()).await.unwrap()
         });
         let LoadResult {
-            pairs,
-            ended,
-            all,
+            latencies,
+            completed,
+            total,
             failed,
             stuck,
             cpu,
         } = result;
         assert!(
-            0 < ended && ended < all && pairs.len() < all as usize,
-            "{ended} of {all}"
+            0 < completed && completed < total && latencies.len() < total as usize,
+            "{completed} of {total} cycles completed within the window"
         );
-        assert!(pairs.iter().sum::<Duration>() <= ms(2 * 100 + 100));
+        assert!(latencies.iter().sum::<Duration>() <= ms(2 * 100 + 100));
         assert_eq!((failed, stuck), (0, 0));
         assert!(cpu > Duration::ZERO);
     }

@@ -1,10 +1,12 @@
+//! Describes the benchmark environment for report headers.
+
 use std::{fs, thread, time::Instant};
 
 use redlocks_tests::server::Server;
 
 use crate::{Failure, series::Series};
 
-/// Describes the machine, the server, the clients and the current load.
+/// Returns a summary of the CPU, the server and client versions, and the load average.
 pub(crate) fn describe(server: &Server) -> Result<String, Failure> {
     let info: String = server.cmd(&["INFO", "server"])?;
     let field = |name: &str| {
@@ -13,33 +15,32 @@ pub(crate) fn describe(server: &Server) -> Result<String, Failure> {
     };
     let server = match (field("valkey_version"), field("redis_version")) {
         (Some(version), _) => format!("Valkey {version}"),
-        (None, version) => format!("Redis {}", version.unwrap_or("of an unknown version")),
+        (None, version) => format!("Redis {}", version.unwrap_or("(unknown version)")),
     };
     let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpuinfo
         .lines()
         .find_map(|line| line.strip_prefix("model name"));
-    let model = model.map_or("an unknown processor", |rest| {
-        rest.trim_matches([' ', '\t', ':'])
-    });
+    let model = model.map_or("unknown CPU", |rest| rest.trim_matches([' ', '\t', ':']));
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let versions: Vec<_> = CLIENTS
         .iter()
-        .flat_map(|name| versions(LOCK, name).map(move |version| format!("{name} {version}")))
+        .flat_map(|name| versions(LOCKFILE, name).map(move |version| format!("{name} {version}")))
         .collect();
     let warning = if cfg!(debug_assertions) {
-        " **Run it with `--release`.**"
+        " **This is a debug build. Rerun with `--release`.**"
     } else {
         ""
     };
-    let load = load();
+    let load_average = load_average();
     let versions = versions.join(", ");
     Ok(format!(
-        "{cores} cores of {model}; {server}; {versions}; load before: {load}.{warning}"
+        "{model} ({cores} cores); {server}; {versions}; \
+         initial load average: {load_average}.{warning}"
     ))
 }
 
-/// Measures the round trips of `PING` to a server, in microseconds.
+/// Measures `PING` round-trip times to `server`, in microseconds.
 pub(crate) fn round_trips(server: &Server) -> redis::RedisResult<Series> {
     let mut connection = redis::Client::open(server.url())?.get_connection()?;
     let ping = |_| {
@@ -50,15 +51,19 @@ pub(crate) fn round_trips(server: &Server) -> redis::RedisResult<Series> {
     (0..500).map(ping).collect()
 }
 
-/// The load average of the last minute.
-fn load() -> String {
-    let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    load.split(' ').next().unwrap_or_default().to_owned()
+/// Returns the one-minute load average.
+fn load_average() -> String {
+    let load_average = fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    load_average
+        .split(' ')
+        .next()
+        .unwrap_or_default()
+        .to_owned()
 }
 
-/// All versions of a package in a `Cargo.lock`.
-fn versions<'a>(lock: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
-    lock.split("[[package]]").filter_map(move |package| {
+/// Returns every version of the package `name` listed in a `Cargo.lockfile`.
+fn versions<'a>(lockfile: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
+    lockfile.split("[[package]]").filter_map(move |package| {
         let mut lines = package.lines().skip(1);
         let mut field = |field| {
             lines
@@ -74,7 +79,7 @@ fn versions<'a>(lock: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     })
 }
 
-const LOCK: &str = include_str!("../Cargo.lock");
+const LOCKFILE: &str = include_str!("../Cargo.lock");
 
 const CLIENTS: &[&str] = &[
     "redlocks",
@@ -99,7 +104,7 @@ mod tests {
     #[test]
     fn every_client_has_a_version() {
         for client in CLIENTS {
-            assert!(versions(LOCK, client).count() > 0, "{client}");
+            assert!(versions(LOCKFILE, client).count() > 0, "{client} not found");
         }
     }
 }

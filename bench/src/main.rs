@@ -1,4 +1,4 @@
-//! Benchmarks of redlocks. The README of this crate describes them.
+//! The redlocks benchmark suite. See this crate's README for a description of each benchmark.
 
 mod awake;
 mod case;
@@ -6,7 +6,6 @@ mod client;
 mod clock;
 mod contention;
 mod faults;
-mod free_lock;
 mod hot_lock;
 mod load;
 mod machine;
@@ -20,6 +19,7 @@ mod semaphore;
 mod series;
 mod trace;
 mod uncontended;
+mod uncontended_table;
 mod worker;
 
 use std::{error::Error, num::NonZeroUsize, path::PathBuf, process::ExitCode};
@@ -28,7 +28,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::{awake::Awake, client::ClientKind, uncontended::Selection};
 
-/// Measures redlocks with its own servers, and prints Markdown.
+/// Benchmarks redlocks against temporary servers and prints a Markdown report.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Cli {
@@ -38,60 +38,59 @@ struct Cli {
     settings: Settings,
 }
 
-/// The options of every benchmark.
+/// Options shared by all benchmarks.
 #[derive(Clone, Debug, Args)]
 struct Settings {
-    /// Takes seconds instead of minutes, to check that the benchmark works. The results are not
-    /// reliable.
+    /// Runs a smoke test that takes seconds instead of minutes. The results aren't reliable.
     #[arg(long, global = true)]
     quick: bool,
-    /// The threads of the tokio runtime in each process that locks. With one, it is a
-    /// current-thread runtime.
+    /// The number of Tokio threads per client process. A value of 1 selects the current-thread
+    /// runtime.
     #[arg(long, global = true, default_value = "1")]
     threads: NonZeroUsize,
-    /// Keeps all processors busy at the lowest priority. On a virtual machine, waking an idle one
-    /// takes longer than most measured operations.
+    /// Keeps every CPU busy with lowest-priority processes. On a virtual machine, waking an idle
+    /// CPU takes longer than most of the operations being measured.
     #[arg(long, global = true)]
     awake: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Benchmark {
-    /// Acquisition latency against load, for a service with many keys of which a few are popular.
+    /// Measures acquisition latency against load, for a service with many keys and a few hot ones.
     PerKey(per_key::Options),
-    /// Acquires and releases without contention: latency, cycles per second, processor time and
-    /// allocations.
+    /// Measures the latency, throughput and CPU time of uncontended lock/unlock cycles.
     Uncontended {
         #[command(flatten)]
         selection: Selection,
-        /// Another build of this program. Its redlocks clients are measured in the same rounds.
+        /// Another build of this benchmark, whose redlocks clients are measured in the same rounds.
         #[arg(long, value_name = "PROGRAM")]
         baseline: Option<PathBuf>,
-        /// Delays all packets, so that a round trip takes 1 ms.
+        /// Delays every packet to simulate a network with a 1 ms round trip.
         #[cfg(target_os = "linux")]
         #[arg(long)]
         network: bool,
     },
-    /// The latency while one of five servers hangs or was killed.
+    /// Measures latency while one of five servers is unresponsive or down.
     Faults,
-    /// Compares redlocks on Redis and on PostgreSQL with an advisory lock: 4, 32 and 80 clients
-    /// compete for one lock, and one client takes free locks.
+    /// Compares redlocks on Redis and PostgreSQL with an advisory lock, both uncontended and with
+    /// 4, 32 and 80 clients contending for one lock.
     HotLock,
-    /// Free locks on PostgreSQL with a fast and a slow disk, compared with a plain lease row.
+    /// Compares uncontended locks on PostgreSQL with a hand-written lease row, on both a fast and a
+    /// slow disk.
     Postgres,
-    /// Free locks on MySQL or MariaDB, compared with a plain lease row.
+    /// Compares uncontended locks on MySQL or MariaDB with a hand-written lease row.
     Mysql,
-    /// More tasks than permits: the rate of a semaphore, and its waits.
+    /// Measures a semaphore's throughput and acquisition latency with more tasks than permits.
     Semaphore,
-    /// A process that locks. Other benchmarks start it.
+    /// Runs a lock client on behalf of a parent benchmark process.
     #[command(hide = true)]
     Worker { kind: ClientKind, urls: Vec<String> },
-    /// A process that keeps a processor busy.
+    /// Keeps one CPU busy for `--awake`.
     #[command(hide = true)]
     Spin,
 }
 
-/// Any error. It is only printed.
+/// A type-erased error, which is enough because errors are only ever printed.
 type Failure = Box<dyn Error + Send + Sync>;
 
 fn main() -> ExitCode {

@@ -1,13 +1,15 @@
-//! Free locks on MySQL or MariaDB, compared with a plain lease row.
+//! Compares uncontended locks on MySQL or MariaDB with a hand-written lease row.
 
 use redlocks_tests::mysql::{MySql, MySqlOptions};
 
-use crate::{Failure, Settings, case::Setup, client::ClientKind, free_lock, report::Report};
+use crate::{
+    Failure, Settings, case::Setup, client::ClientKind, report::Report, uncontended_table,
+};
 
 pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     let server = start_server()?;
     let introduction = format!(
-        "One process, with a free lock for each task. The server has the version {}.",
+        "Each task locks its own resource, all in one process. Server version: {}.",
         server.sql("SELECT VERSION()")?
     );
     let mut report = Report::new("MySQL", &introduction);
@@ -16,7 +18,12 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
         kind,
         urls: vec![server.url()],
     });
-    report.add(free_lock::measure("Free locks", &setups, 64, settings)?);
+    report.add(uncontended_table::measure(
+        "Uncontended locks",
+        &setups,
+        64,
+        settings,
+    )?);
     Ok(report)
 }
 

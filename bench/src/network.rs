@@ -1,8 +1,8 @@
-//! A network with a round trip of 1 ms, on one machine.
+//! Simulates a network with a 1 ms round trip on a single machine.
 //!
-//! It delays IP packets, so acknowledgements are late too, and Nagle's algorithm waits for them as
-//! on a real network. A TCP proxy would acknowledge at once. Not every kernel has `netem`, so the
-//! packets pass through a TUN device.
+//! Delaying IP packets also delays TCP acknowledgments, so Nagle's algorithm waits for them as it
+//! would on a real network, whereas a TCP proxy would acknowledge immediately. The packets are
+//! routed through a TUN device because not every kernel has `netem`.
 
 use std::{
     env, fs,
@@ -24,7 +24,8 @@ use crate::Failure;
 
 /// Delays all packets that this process and its children send to 127.0.0.1.
 ///
-/// Call this first, because it restarts the program in a new network namespace.
+/// Call this before doing anything else, because it re-executes the benchmark in a new network
+/// namespace.
 pub(crate) fn delay_packets() -> Result<(), Failure> {
     enter_namespace()?;
     let device = DeviceBuilder::new().name(DEVICE).mtu(MTU).build_sync();
@@ -51,7 +52,7 @@ fn enter_namespace() -> Result<(), Failure> {
 }
 
 fn route_through_device() -> Result<(), Failure> {
-    // By default, only the loopback device may carry packets from and to 127.0.0.1.
+    // By default, only the loopback device may carry traffic to or from 127.0.0.1.
     for setting in ["route_localnet", "accept_local"] {
         let path = format!("/proc/sys/net/ipv4/conf/{DEVICE}/{setting}");
         fs::write(&path, "1").map_err(|error| format!("cannot write {path}: {error}"))?;
@@ -60,13 +61,14 @@ fn route_through_device() -> Result<(), Failure> {
     // The default queue could overflow in a burst.
     ip(&format!("link set {DEVICE} up txqueuelen 10000"))?;
     ip(&format!("route add 127.0.0.1 dev {DEVICE} src 127.0.0.1"))?;
-    // Rule 0 delivers local packets at once. Replace it with one for packets from the device.
+    // Rule 0 delivers local packets immediately. Replace it with a rule that only matches packets
+    // that have already passed through the device.
     ip(&format!("rule add priority 1 iif {DEVICE} table local"))?;
     ip("rule delete priority 0")?;
     Ok(())
 }
 
-/// Runs `ip`, and returns its output.
+/// Runs `ip` and returns its stdout.
 fn ip(arguments: &str) -> Result<Vec<u8>, Failure> {
     let output = Command::new("ip")
         .args(arguments.split(' '))
@@ -82,7 +84,7 @@ fn ip(arguments: &str) -> Result<Vec<u8>, Failure> {
 fn spawn(work: impl FnOnce() -> Result<(), Failure> + Send + 'static) {
     thread::spawn(|| {
         if let Err(failure) = work() {
-            eprintln!("the network failed: {failure}");
+            eprintln!("packet forwarding failed: {failure}");
         }
     });
 }
@@ -104,7 +106,7 @@ fn receive(device: &SyncDevice, packets: &Sender<Packet>) -> Result<(), Failure>
 }
 
 fn deliver(device: &SyncDevice, packets: &Receiver<Packet>) -> Result<(), Failure> {
-    // By default, Linux extends each sleep by up to 50 µs.
+    // The default timer slack would extend each sleep by up to 50 µs.
     set_current_timer_slack(Some(NonZeroU64::MIN))?;
     for Packet { due, bytes } in packets {
         thread::sleep(due.saturating_duration_since(Instant::now()));
@@ -115,5 +117,5 @@ fn deliver(device: &SyncDevice, packets: &Receiver<Packet>) -> Result<(), Failur
 
 const ROUND_TRIP: Duration = Duration::from_millis(1);
 const DEVICE: &str = "delay";
-/// As on Ethernet. Nagle's algorithm holds back only packets that are not full.
+/// Matches Ethernet. The size matters because Nagle's algorithm only delays partial segments.
 const MTU: u16 = 1500;

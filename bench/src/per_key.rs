@@ -169,14 +169,14 @@ impl Results {
         ]
     }
 
-    /// Formats a figure for each request rate, or a dash if the figure doesn't apply.
-    fn cell(&self, figure: impl Fn(&Sample) -> Option<f64>) -> String {
-        let figures: Option<Vec<_>> = self
+    /// Formats a metric for each request rate, or a dash if the metric doesn't apply.
+    fn cell(&self, metric: impl Fn(&Sample) -> Option<f64>) -> String {
+        let values: Option<Vec<_>> = self
             .0
             .values()
-            .map(|sample| figure(sample).map(number))
+            .map(|sample| metric(sample).map(number))
             .collect();
-        figures.map_or_else(|| "–".to_owned(), |figures| figures.join(" / "))
+        values.map_or_else(|| "–".to_owned(), |values| values.join(" / "))
     }
 }
 

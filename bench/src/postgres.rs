@@ -1,17 +1,17 @@
-//! Free locks on PostgreSQL with a fast and a slow disk, compared with a plain lease row.
+//! Compares uncontended locks on PostgreSQL with a hand-written lease row, on both a fast and a
+//! slow disk.
 
 use redlocks_tests::postgres::PostgresOptions;
 
-use crate::{Failure, Settings, case::Setup, client::ClientKind, free_lock, report::Report};
+use crate::{
+    Failure, Settings, case::Setup, client::ClientKind, report::Report, uncontended_table,
+};
 
 pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
-    let introduction = "One process, with a free lock for each task. `commit_delay` stands for a \
-                        slow disk or a synchronous standby.";
+    let introduction = "Each task locks its own resource, all in one process. `commit_delay` \
+                        simulates a slow disk or a synchronous standby.";
     let mut report = Report::new("PostgreSQL", introduction);
-    for (title, micros) in [
-        ("The local disk", "0"),
-        ("A commit takes 5 ms more", "5000"),
-    ] {
+    for (title, micros) in [("Local disk", "0"), ("5 ms added to each commit", "5000")] {
         let server = PostgresOptions::new()
             .set("shared_buffers", "128MB")
             .set("commit_delay", micros)
@@ -22,7 +22,7 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
             kind,
             urls: vec![server.url()],
         });
-        report.add(free_lock::measure(title, &setups, 64, settings)?);
+        report.add(uncontended_table::measure(title, &setups, 64, settings)?);
     }
     Ok(report)
 }

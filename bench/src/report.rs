@@ -1,3 +1,5 @@
+//! Formats benchmark results as Markdown.
+
 use std::fmt;
 
 use crate::series::Series;
@@ -40,7 +42,7 @@ impl Table {
     }
 }
 
-/// A number with a useful precision, or a dash if it was not measured.
+/// Formats a number with a precision suited to its magnitude, or as a dash if it wasn't measured.
 pub(crate) fn number(number: f64) -> String {
     match number {
         ..10.0 => format!("{number:.2}"),
@@ -50,12 +52,12 @@ pub(crate) fn number(number: f64) -> String {
     }
 }
 
-/// The median of all rounds, with the first and the third quartile.
-pub(crate) fn with_spread(figures: &Series) -> String {
-    let (from, to) = figures.quartiles();
+/// Formats the median, followed by the first and third quartiles in parentheses.
+pub(crate) fn with_quartiles(values: &Series) -> String {
+    let (from, to) = values.quartiles();
     format!(
         "{} ({}–{})",
-        number(figures.median()),
+        number(values.median()),
         number(from),
         number(to)
     )
@@ -66,11 +68,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_shows_its_tables() {
+    fn report_renders_as_markdown() {
         let mut report = Report::new("Title", "Text.");
         let mut table = Table::new("Table", &["", "figure"]);
         let rounds = [1.0, 2.0, 3.0, 4.0].into_iter().collect();
-        table.row(["row".to_owned(), with_spread(&rounds)]);
+        table.row(["row".to_owned(), with_quartiles(&rounds)]);
         report.add(table);
         let expected = "# Title\n\nText.\n\n## Table\n\n|  | figure |\n|---|--:|\n\
                         | row | 2.00 (1.00–3.00) |\n";

@@ -1,4 +1,4 @@
-//! More tasks than permits, in several clients of one process.
+//! Measures a contended semaphore shared by several clients in one process.
 
 use std::time::{Duration, Instant};
 
@@ -18,14 +18,14 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     let length = Duration::from_secs(if settings.quick { 1 } else { 10 });
     let sets = [Servers::start(1)?, Servers::start(3)?];
     let title = format!(
-        "{PERMITS} permits, each held for {HOLD:?}, and {TASKS} tasks in each of {CLIENTS} clients: \
+        "{PERMITS} permits held for {HOLD:?}, {CLIENTS} clients with {TASKS} tasks each: \
          waits in ms"
     );
     let columns = [
-        "servers",
-        "permits per second",
-        "possible",
-        "median wait",
+        "Servers",
+        "Permits/s",
+        "Theoretical maximum",
+        "Median wait",
         "p99",
     ];
     let mut table = Table::new(&title, &columns);
@@ -41,12 +41,12 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
             number(waits.quantile(0.99)),
         ]);
     }
-    let mut report = Report::new("A busy semaphore", &machine::describe(&sets[0][0])?);
+    let mut report = Report::new("Contended semaphore", &machine::describe(&sets[0][0])?);
     report.add(table);
     Ok(report)
 }
 
-/// The wait in milliseconds for each permit that is acquired within `length`.
+/// Returns the latency, in milliseconds, of every acquisition that completes within `length`.
 async fn waits(urls: &[String], length: Duration) -> Result<Vec<f64>, Failure> {
     let end = Instant::now() + length;
     let mut tasks = Vec::new();

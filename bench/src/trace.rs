@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_counts_as_the_full_timeout() {
+    fn failure_counts_as_full_timeout() {
         let failed = Outcome {
             held: None,
             ..held(1, 0, 0)
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn the_zero_cost_lock_only_waits_for_earlier_requests_on_the_same_key() {
+    fn zero_cost_lock_queues_per_key_in_fifo_order() {
         let arrivals = [(0, 1), (5, 1), (6, 2), (10, 1), (70, 1)].map(|(millis, key)| Arrival {
             offset: Duration::from_millis(millis),
             process: 0,
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_is_reproducible_and_has_the_requested_rate_and_skew() -> Result<(), Failure> {
+    fn trace_is_reproducible_with_requested_rate_and_skew() -> Result<(), Failure> {
         let length = Duration::from_secs(100);
         let trace = Trace::generate(100, length, 0)?;
         assert_eq!(trace, Trace::generate(100, length, 0)?);

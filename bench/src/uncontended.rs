@@ -1,4 +1,4 @@
-//! Acquires and releases without contention, one at a time and in many tasks.
+//! Measures uncontended lock/unlock cycles, both in a single task and in many concurrent tasks.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -11,23 +11,23 @@ use crate::{
     client::ClientKind,
     load::Load,
     machine,
-    report::{Report, Table, number, with_spread},
+    report::{Report, Table, number, with_quartiles},
     series::Series,
 };
 
-/// What is measured.
+/// Selects what to measure.
 #[derive(Debug, Args)]
 pub(crate) struct Selection {
-    /// The clients. All by default.
+    /// The clients to measure, separated by commas. Defaults to all of them.
     #[arg(long, value_delimiter = ',')]
     clients: Vec<ClientKind>,
-    /// The numbers of servers.
+    /// The server counts to measure, separated by commas.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 3, 5])]
     servers: Vec<usize>,
-    /// The numbers of tasks.
+    /// The task counts to measure, separated by commas.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 64, 512])]
     tasks: Vec<usize>,
-    /// How often everything is measured.
+    /// The number of rounds to run for each combination.
     #[arg(long, default_value = "12")]
     rounds: usize,
 }
@@ -46,14 +46,14 @@ pub(crate) fn measure(
     let first = servers
         .first()
         .and_then(|servers| servers.first())
-        .ok_or("there is no server")?;
+        .ok_or("at least one server is required")?;
     let machine = machine::describe(first)?;
-    let round_trip = with_spread(&machine::round_trips(first)?);
+    let round_trip = with_quartiles(&machine::round_trips(first)?);
     let mut cases = Vec::new();
     for servers in &servers {
         for &kind in &kinds {
             cases.push(Case::start(kind, None, servers, settings.threads)?);
-            if baseline.is_some() && kind.is_redlocks_on_servers() {
+            if baseline.is_some() && kind.is_redlocks_on_redis() {
                 cases.push(Case::start(
                     kind,
                     baseline.as_deref(),
@@ -75,9 +75,9 @@ pub(crate) fn measure(
                 run_rounds(cases, rounds, measure)?;
                 continue;
             }
-            // The clients differ by only a few percent, which is no more than the noise between
-            // processes, or from one second to the next. So latency is measured in more and shorter
-            // rounds, and in many processes.
+            // Clients differ in latency by only a few percent, which is within the noise between
+            // processes or from one second to the next. To average that out, run many short rounds
+            // and restart the processes regularly.
             for _ in 0..rounds {
                 cases.iter_mut().try_for_each(Case::restart)?;
                 run_rounds(cases, repetitions, measure)?;
@@ -87,11 +87,11 @@ pub(crate) fn measure(
 
     let threads = settings.threads;
     let introduction = format!(
-        "{machine} Round trip without load: {round_trip} µs. Threads of each client: {threads}. \
-         Rounds: {rounds}, and {} with one task.",
+        "{machine} Idle round-trip time: {round_trip} µs. Threads per client: {threads}. \
+         Rounds: {rounds} ({} for single-task cases).",
         rounds * repetitions
     );
-    let mut report = Report::new("Pairs without contention", &introduction);
+    let mut report = Report::new("Uncontended lock/unlock cycles", &introduction);
     report.add(overview(selection, &cases));
     for &tasks in &selection.tasks {
         report.add(details(tasks, &cases));
@@ -109,16 +109,16 @@ fn load(tasks: usize) -> Load {
 }
 
 fn name(case: &Case<'_>) -> String {
-    let other = if case.other.is_some() {
+    let suffix = if case.baseline.is_some() {
         ", baseline"
     } else {
         ""
     };
-    format!("{}{other}", case.kind.name())
+    format!("{}{suffix}", case.kind.name())
 }
 
-/// The case with another client and the same servers.
-fn with_client<'a, 'b>(
+/// Finds the case that runs `kind` on the same servers as `case`.
+fn find_case<'a, 'b>(
     kind: ClientKind,
     case: &Case<'b>,
     cases: &'a [Case<'b>],
@@ -126,57 +126,60 @@ fn with_client<'a, 'b>(
     let mut others = cases
         .iter()
         .filter(|other| other.servers.len() == case.servers.len());
-    others.find(|case| case.kind == kind && case.other.is_none())
+    others.find(|case| case.kind == kind && case.baseline.is_none())
 }
 
-/// A figure relative to that of the raw loop over redis-rs. NaN if that was not measured.
-fn over_raw(
+/// Returns `metric` relative to the redis-rs raw loop, or NaN if the raw loop wasn't measured.
+fn relative_to_raw(
     tasks: usize,
     case: &Case<'_>,
     cases: &[Case<'_>],
-    figure: impl Fn(&Round) -> f64,
+    metric: impl Fn(&Round) -> f64,
 ) -> Series {
-    let raw = with_client(ClientKind::Raw, case, cases);
+    let raw = find_case(ClientKind::Raw, case, cases);
     raw.map_or_else(
         || [f64::NAN].into_iter().collect(),
         |raw| {
-            case.series(tasks, &figure)
-                .over(&raw.series(tasks, &figure))
+            case.series(tasks, &metric)
+                .relative_to(&raw.series(tasks, &metric))
         },
     )
 }
 
-/// All clients with their most important figures, relative to the raw loop. A cell has a figure for
-/// each number of servers.
+/// Builds a table of every client's key metrics relative to the raw loop. Each cell lists one value
+/// per server count.
 fn overview(selection: &Selection, cases: &[Case<'_>]) -> Table {
     let counts: Vec<_> = selection.servers.iter().map(ToString::to_string).collect();
     let counts = counts.join(" / ");
     let mut columns = vec![format!("{counts} servers")];
     for &tasks in &selection.tasks {
         if tasks == 1 {
-            columns.push("latency".to_owned());
+            columns.push("Latency".to_owned());
         } else {
-            columns.push(format!("cycles/s, {tasks} tasks"));
-            columns.push(format!("client CPU, {tasks} tasks"));
+            columns.push(format!("Cycles/s, {tasks} tasks"));
+            columns.push(format!("Client CPU, {tasks} tasks"));
         }
     }
-    let mut table = Table::new("Overview: medians, raw loop over redis-rs = 1", &columns);
-    let of_first = cases
+    let mut table = Table::new(
+        "Overview: medians relative to the redis-rs raw loop",
+        &columns,
+    );
+    let first_cases = cases
         .iter()
         .filter(|case| case.servers.len() == cases[0].servers.len());
-    for first in of_first {
-        let is_same = |case: &&Case<'_>| case.kind == first.kind && case.other == first.other;
-        let cell = |figure: &dyn Fn(&Case<'_>) -> f64| {
-            let figures = cases
+    for first in first_cases {
+        let is_same = |case: &&Case<'_>| case.kind == first.kind && case.baseline == first.baseline;
+        let cell = |metric: &dyn Fn(&Case<'_>) -> f64| {
+            let values = cases
                 .iter()
                 .filter(is_same)
-                .map(|case| number(figure(case)));
-            figures.collect::<Vec<_>>().join(" / ")
+                .map(|case| number(metric(case)));
+            values.collect::<Vec<_>>().join(" / ")
         };
         let mut row = vec![name(first)];
         for &tasks in &selection.tasks {
-            let ratio = |figure: fn(&Round) -> f64| {
-                cell(&|case| over_raw(tasks, case, cases, figure).median())
+            let ratio = |metric: fn(&Round) -> f64| {
+                cell(&|case| relative_to_raw(tasks, case, cases, metric).median())
             };
             if tasks == 1 {
                 row.push(ratio(|round| round.latency));
@@ -190,24 +193,26 @@ fn overview(selection: &Selection, cases: &[Case<'_>]) -> Table {
 }
 
 fn details(tasks: usize, cases: &[Case<'_>]) -> Table {
-    let title = format!("{tasks} at a time: medians (and quartiles) of all rounds, times in µs");
+    let title = format!("Concurrency {tasks}: median (quartiles) across rounds, times in µs");
     let columns = [
         "",
-        "latency",
+        "Latency",
         "×",
         "p99",
-        "cycles/s",
+        "Cycles/s",
         "×",
-        "client CPU per cycle",
+        "Client CPU per cycle",
         "×",
-        "CPU of all servers",
-        "failed",
-        "stuck",
+        "Server CPU per cycle",
+        "Failed",
+        "Stuck",
     ];
     let mut table = Table::new(&title, &columns);
     for case in cases {
-        let series = |figure: fn(&Round) -> f64| with_spread(&case.series(tasks, figure));
-        let ratio = |figure: fn(&Round) -> f64| with_spread(&over_raw(tasks, case, cases, figure));
+        let series = |metric: fn(&Round) -> f64| with_quartiles(&case.series(tasks, metric));
+        let ratio = |metric: fn(&Round) -> f64| {
+            with_quartiles(&relative_to_raw(tasks, case, cases, metric))
+        };
         table.row([
             format!("{} × {}", case.servers.len(), name(case)),
             series(|round| round.latency),

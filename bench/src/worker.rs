@@ -1,8 +1,8 @@
-//! Processes that lock.
+//! Worker processes, each of which runs one lock client.
 //!
-//! A [`Worker`] is the handle of the benchmark to one of them. It runs this program, or another
-//! build of it, with a hidden subcommand: [`serve`]. They exchange lines of JSON: a [`Request`],
-//! and its result or an error.
+//! A [`Worker`] spawns this executable (or a baseline build) with a hidden subcommand that calls
+//! [`serve`]. The two processes exchange newline-delimited JSON: the parent sends a [`Request`],
+//! and the worker responds with a result or an error.
 
 use std::{
     env,
@@ -28,23 +28,23 @@ use tokio::{
 use crate::{
     Failure,
     client::{ClientKind, LockClient},
-    contention::Contest,
+    contention::ContendedLoad,
     load::Load,
     trace::Replay,
 };
 
-/// What a worker does next.
+/// A workload for a worker to run.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Returns a [`LoadResult`](crate::load::LoadResult).
+    /// Runs uncontended cycles. Returns a [`LoadResult`](crate::load::LoadResult).
     Load(Load),
     /// Competes with other workers. Returns a list of [`Attempt`](crate::contention::Attempt)s.
-    Contend(Contest),
+    Contend(ContendedLoad),
     /// Replays part of a trace. Returns a list of [`Outcome`](crate::trace::Outcome)s.
     Replay(Replay),
 }
 
-/// A process that locks. It ends when this is dropped.
+/// A handle to a worker process, which is killed on drop.
 #[derive(Debug)]
 pub(crate) struct Worker {
     process: Child,
@@ -53,26 +53,27 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Starts a process, and waits until it is connected. It runs `program`, or this one by
-    /// default.
+    /// Spawns a worker and waits for it to connect. `executable` defaults to this build.
     pub(crate) fn start(
-        program: Option<&Path>,
+        executable: Option<&Path>,
         kind: ClientKind,
         urls: &[String],
         threads: NonZeroUsize,
     ) -> Result<Self, Failure> {
-        let program = program.map_or_else(env::current_exe, |program| Ok(program.to_owned()))?;
-        let name = kind.to_possible_value().ok_or("this client has no name")?;
-        let mut process = Command::new(program)
+        let executable = executable.map_or_else(env::current_exe, |path| Ok(path.to_owned()))?;
+        let name = kind
+            .to_possible_value()
+            .ok_or("the client has no CLI name")?;
+        let mut process = Command::new(executable)
             .args(["worker", name.get_name(), "--threads", &threads.to_string()])
             .args(urls)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
         let (Some(requests), Some(output)) = (process.stdin.take(), process.stdout.take()) else {
-            return Err("a worker was started without pipes".into());
+            return Err("the worker's stdin or stdout is not piped".into());
         };
-        // A thread reads the responses, so that waiting for one can time out.
+        // Read responses on a separate thread so that `receive` can time out.
         let (sender, responses) = channel();
         thread::spawn(move || {
             let lines = BufReader::new(output).lines().map_while(Result::ok);
@@ -90,20 +91,20 @@ impl Worker {
         Ok(worker)
     }
 
-    /// Sends a request, and does not wait for its result.
+    /// Sends a request without waiting for the response.
     pub(crate) fn send(&mut self, request: &Request) -> Result<(), Failure> {
         let line = serde_json::to_string(request)? + "\n";
         Ok(self.requests.write_all(line.as_bytes())?)
     }
 
-    /// Waits for the result of the last request.
+    /// Waits for the response to the last request.
     pub(crate) fn receive<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        let line = self.responses.recv_timeout(TIMEOUT);
-        let line = line.map_err(|_| "a worker has ended, or has not answered for two minutes")?;
+        let line = self.responses.recv_timeout(RESPONSE_TIMEOUT);
+        let line = line.map_err(|_| "the worker exited or did not respond within two minutes")?;
         serde_json::from_str::<Result<T, String>>(&line)?.map_err(Into::into)
     }
 
-    pub(crate) fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Failure> {
+    pub(crate) fn call<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Failure> {
         self.send(request)?;
         self.receive()
     }
@@ -111,14 +112,14 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        // An error means that the process has ended.
+        // These only fail if the process has already exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// Executes the requests on the standard input until it ends. So the worker ends with its
-/// parent, even if that is killed.
+/// Serves requests until stdin closes, which ensures that the worker exits even if its parent is
+/// killed.
 pub(crate) fn serve(
     kind: ClientKind,
     urls: &[String],
@@ -135,7 +136,7 @@ pub(crate) fn serve(
     });
     let runtime = runtime(threads)?;
     let client: Arc<dyn LockClient> = runtime.block_on(kind.connect(urls))?.into();
-    // Most code that locks runs in a task. The main thread is not one of the runtime's workers.
+    // Lock from a spawned task, as most applications do. The main thread isn't a runtime worker.
     let served = runtime.spawn(async move {
         warm_up(client.as_ref()).await?;
         respond(&Ok(()))?;
@@ -157,7 +158,7 @@ async fn execute(
 ) -> Result<serde_json::Value, Failure> {
     let result = match request {
         Request::Load(load) => serde_json::to_value(load.run(client).await?),
-        Request::Contend(contest) => serde_json::to_value(contest.run(client).await?),
+        Request::Contend(load) => serde_json::to_value(load.run(client).await?),
         Request::Replay(replay) => serde_json::to_value(replay.run(client).await?),
     };
     Ok(result?)
@@ -170,12 +171,12 @@ fn respond<T: Serialize>(result: &Result<T, String>) -> Result<(), Failure> {
     Ok(output.flush()?)
 }
 
-/// After this, connections are open, scripts are loaded and caches are warm.
+/// Runs unmeasured cycles to open connections, load scripts and warm caches.
 async fn warm_up(client: &dyn LockClient) -> Result<(), Failure> {
     let resource = format!("first pairs of {}", process::id());
     for _ in 0..100 {
-        if !client.pair(&resource).await? {
-            return Err("a release was not confirmed".into());
+        if !client.cycle(&resource).await? {
+            return Err("a release was not confirmed during warm-up".into());
         }
     }
     client.flush().await;
@@ -190,4 +191,4 @@ pub(crate) fn runtime(threads: NonZeroUsize) -> Result<Runtime, Failure> {
     Ok(builder.worker_threads(threads.get()).enable_all().build()?)
 }
 
-const TIMEOUT: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_needs_a_unit() {
+    fn duration_requires_unit() {
         assert_eq!(parse("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(parse("10s"), Ok(Duration::from_secs(10)));
         assert_eq!(parse("1m 30s"), Ok(Duration::from_secs(90)));
@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn a_duration_is_rounded_down_to_milliseconds() {
+    fn duration_is_rounded_down_to_milliseconds() {
         assert_eq!(display(Duration::from_micros(90_001_999)), "1m 30s 1ms");
         assert_eq!(as_millis(Duration::MAX), u64::MAX);
     }

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_from_an_argument_standard_input_or_a_variable() {
+    fn token_is_read_from_argument_stdin_or_env() {
         assert_eq!(read("abc", "").unwrap(), b"abc");
         assert_eq!(read("-", "abc").unwrap(), b"abc");
         let path = std::env::var("PATH").unwrap();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_token_is_an_error() {
+    fn missing_token_is_an_error() {
         for (argument, stdin, expected) in [
             ("", "", "the token is empty"),
             ("-", "", "the token is empty"),

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_is_one_json_object() {
+    fn outcome_serializes_to_one_json_object() {
         let line = Outcome::usage("odd")
             .detail("resource", "a\"b")
             .to_json_line();

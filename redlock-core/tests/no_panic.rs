@@ -1,5 +1,5 @@
-//! Checks that the rules are total: they accept any input, in any order and at any time, without a
-//! panic or an overflow. Whatever happens, a lock must keep its guarantees.
+//! Property tests that feed the protocol rules arbitrary inputs, in any order and at any time. The
+//! rules must uphold the lock's invariants and never panic or overflow.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use redlock_core::{Delivery, Failure, FailureKind, Fence, Moment, NodeResponse, 
 
 proptest! {
     #[test]
-    fn a_lock_keeps_its_guarantees_whatever_happens(
+    fn lock_invariants_hold_for_arbitrary_events(
         nodes in 1_usize..6,
         fenced: bool,
         ttl in ttls(),
@@ -41,7 +41,7 @@ proptest! {
     }
 
     #[test]
-    fn a_renewal_leaves_the_nodes_enough_time_to_answer(
+    fn renewal_leaves_time_for_nodes_to_respond(
         ttl in ttls(),
         renewal in prop_oneof![
             Just(Renewal::default()),
@@ -59,7 +59,7 @@ proptest! {
         prop_assert!(timing.max_key_lifetime(ttl) >= timing.key_ttl(ttl).get());
         prop_assert!(timing.key_ttl(ttl) >= ttl && validity <= ttl.get());
         let Ok(Some(schedule)) = renewal.schedule(ttl, timing, node_timeout) else {
-            prop_assert_ne!(renewal, Renewal::default(), "the default always works");
+            prop_assert_ne!(renewal, Renewal::default(), "the default should always be valid");
             return Ok(());
         };
         let next = schedule.next(now, random);
@@ -68,7 +68,7 @@ proptest! {
         // Skip this check near the clock's maximum, where time cannot advance any further.
         if now.since_origin() < Moment::from_duration(Duration::MAX).since_origin() / 2 {
             prop_assert!(next >= now && retry >= now);
-            // The builder rejects a node timeout that is not below the validity.
+            // The builder requires the node timeout to be shorter than the validity.
             if node_timeout < validity {
                 prop_assert!(next.saturating_add(node_timeout) <= now.saturating_add(validity));
             }
@@ -76,29 +76,29 @@ proptest! {
     }
 
     #[test]
-    fn the_retries_of_a_release_end(responses in vec(responses(), 200), deadline in any::<u64>()) {
+    fn release_retries_are_bounded(responses in vec(responses(), 200), deadline in any::<u64>()) {
         let deadline = Moment::from_duration(Duration::from_nanos(deadline));
         let mut now = deadline.saturating_sub(Duration::from_secs(30));
         let mut retry = ReleaseRetry::new(now, deadline);
-        let mut repeated = 0;
+        let mut retries = 0;
         for response in responses {
             let Some(next) = retry.on_response(response, now) else { break };
             prop_assert!(next > now && next < deadline);
             now = next;
-            repeated += 1;
+            retries += 1;
         }
-        prop_assert!(repeated < 40);
+        prop_assert!(retries < 40);
     }
 }
 
-/// Something that happens to an attempt or to the lock that it acquired.
+/// An input to an attempt or to the lock it acquired.
 #[derive(Clone, Debug)]
 enum Event {
-    Answered(usize, NodeResponse),
+    Responded(usize, NodeResponse),
     FenceRaised(usize, NodeResponse),
     TimedOut,
     Extend(Ttl),
-    ExtensionAnswered(usize, NodeResponse),
+    ExtensionResponded(usize, NodeResponse),
     ExtensionTimedOut,
     ExtensionLate(usize, NodeResponse),
     RestoreKey,
@@ -115,7 +115,7 @@ struct Client {
     max_hold_deadline: Moment,
     attempt: Attempt,
     fenced: bool,
-    /// The first failure of the attempt. It must never change.
+    /// The attempt's first failure, which must never change.
     failure: Option<RoundOutcome>,
     lock: Option<Lock>,
 }
@@ -133,7 +133,7 @@ impl Client {
                 lock.handle(event, self.timing, self.now)?;
                 prop_assert!(
                     lock.held.valid_until() <= self.max_hold_deadline,
-                    "held for too long"
+                    "maximum hold time exceeded"
                 );
                 Ok(())
             }
@@ -143,7 +143,7 @@ impl Client {
 
     fn handle_before_grant(&mut self, event: Event) -> TestCaseResult {
         let progress = match event {
-            Event::Answered(node, response) => self.attempt.on_response(node, response, self.now),
+            Event::Responded(node, response) => self.attempt.on_response(node, response, self.now),
             Event::FenceRaised(node, response) => {
                 self.attempt.on_raise_response(node, response, self.now)
             }
@@ -159,11 +159,11 @@ impl Client {
                 progress
             }
             _ => {
-                let clean_up = self.attempt.abort();
-                let both = clean_up
+                let cleanup = self.attempt.abort();
+                let both = cleanup
                     .release_now
-                    .intersection(clean_up.release_after_response);
-                prop_assert!(both.is_empty(), "released twice: {clean_up:?}");
+                    .intersection(cleanup.release_after_response);
+                prop_assert!(both.is_empty(), "released twice: {cleanup:?}");
                 return Ok(());
             }
         };
@@ -171,14 +171,14 @@ impl Client {
             prop_assert_eq!(failure, *self.failure.get_or_insert(failure));
             return Ok(());
         }
-        prop_assert_eq!(self.failure, None, "the attempt had failed");
+        prop_assert_eq!(self.failure, None, "a failed attempt made progress");
         match progress {
             AttemptProgress::RaiseFence(nodes, _) => {
                 prop_assert!(self.fenced && !nodes.is_empty());
             }
             AttemptProgress::Granted(held) => {
-                // Unlike the builder, this test allows a maximum hold time below the TTL, so that
-                // time may already have passed.
+                // Unlike the builder, this test allows a maximum hold time below the TTL, so it may
+                // already have elapsed.
                 let is_at_max_hold = held.valid_until() >= self.max_hold_deadline;
                 prop_assert!(
                     held.is_valid(self.now) || is_at_max_hold,
@@ -207,7 +207,7 @@ impl Lock {
         } = self;
         let valid_until = held.valid_until();
         match event {
-            Event::Answered(node, response) => {
+            Event::Responded(node, response) => {
                 held.on_late_response(node, response);
                 prop_assert_eq!(held.valid_until(), valid_until);
             }
@@ -215,7 +215,7 @@ impl Lock {
                 Ok(started) => *extension = Some((started, ttl)),
                 Err(_) => *has_ended = true,
             },
-            Event::ExtensionAnswered(node, response) => {
+            Event::ExtensionResponded(node, response) => {
                 let was_valid = held.is_valid(now);
                 if let Some((extension, _)) = extension {
                     match held.on_extension_response(extension, node, response, now) {
@@ -249,14 +249,18 @@ impl Lock {
                     && let Some(restore) = held.restore_key(extension, now)
                 {
                     let missing = extension.responses().refused();
-                    prop_assert!(held.is_valid(now), "restored without a lock");
-                    let longest = timing.key_ttl(*ttl).get().max(held.remaining(now));
-                    prop_assert!(restore.ttl.get() <= longest);
+                    prop_assert!(held.is_valid(now), "restored an invalid lock's key");
+                    let max_ttl = timing.key_ttl(*ttl).get().max(held.remaining(now));
+                    prop_assert!(restore.ttl.get() <= max_ttl);
                     prop_assert!(restore.nodes.difference(missing).is_empty());
                     prop_assert!(restore.nodes.difference(held.pending()).is_empty());
                     prop_assert_eq!(held.restore_key(extension, now), None);
                 }
-                prop_assert_eq!(held.confirmed(), confirmed, "a restored key is no vote");
+                prop_assert_eq!(
+                    held.confirmed(),
+                    confirmed,
+                    "restored key counted as a vote"
+                );
                 prop_assert_eq!(held.valid_until(), valid_until);
             }
             Event::Expire(lead) => {
@@ -284,7 +288,7 @@ impl Lock {
         prop_assert_eq!(held.is_valid(now), !held.remaining(now).is_zero());
         prop_assert!(
             !(*has_ended && held.is_valid(now)),
-            "valid again after its end"
+            "a finished lock became valid again"
         );
         prop_assert!(!held.is_valid(held.valid_until()));
         Ok(())
@@ -292,16 +296,16 @@ impl Lock {
 }
 
 fn events() -> impl Strategy<Value = Event> {
-    // Some of these nodes do not exist.
+    // Some of these node indices are deliberately out of range.
     let node = 0..6_usize;
     let any_node = 0..70_usize;
     prop_oneof![
         8 => (node.clone(), responses())
-            .prop_map(|(node, response)| Event::Answered(node, response)),
+            .prop_map(|(node, response)| Event::Responded(node, response)),
         4 => (any_node.clone(), responses())
             .prop_map(|(node, response)| Event::FenceRaised(node, response)),
         8 => (node.clone(), responses())
-            .prop_map(|(node, response)| Event::ExtensionAnswered(node, response)),
+            .prop_map(|(node, response)| Event::ExtensionResponded(node, response)),
         1 => (any_node, responses())
             .prop_map(|(node, response)| Event::ExtensionLate(node, response)),
         2 => ttls().prop_map(Event::Extend),
@@ -339,7 +343,7 @@ fn ttls() -> impl Strategy<Value = Ttl> {
         .prop_map(|millis| Ttl::new(Duration::from_millis(millis)).expect("a valid TTL"))
 }
 
-/// Zero, ordinary durations, and the longest one.
+/// Generates zero, typical durations and `Duration::MAX`.
 fn durations() -> impl Strategy<Value = Duration> {
     prop_oneof![
         Just(Duration::ZERO),
@@ -348,7 +352,7 @@ fn durations() -> impl Strategy<Value = Duration> {
     ]
 }
 
-/// Arbitrary moments, biased towards the minimum and the maximum.
+/// Generates arbitrary moments, biased toward both extremes.
 fn moments() -> impl Strategy<Value = Moment> {
     prop_oneof![Just(0), any::<u64>(), Just(u64::MAX)]
         .prop_map(|nanos| Moment::from_duration(Duration::from_nanos(nanos)))

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_an_error_of_the_client_library_a_command_may_have_been_executed() {
+    fn client_library_errors_have_unknown_delivery() {
         for (error, expected) in [
             (ErrorKind::Timeout, FailureKind::TimedOut),
             (ErrorKind::IO, FailureKind::Closed),
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_the_server_begin_with_a_code() {
+    fn server_errors_are_recognized_by_leading_code() {
         let has_code = |text| server_error(&Error::new(ErrorKind::Unknown, text)).is_some();
         for text in ["NOAUTH", "ERR unknown command", "WRONGPASS invalid"] {
             assert!(has_code(text), "{text}");

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_could_change_the_sql_are_rejected() {
+    fn channel_names_unsafe_in_sql_are_rejected() {
         for name in ["", "a\"", "a'", "a,b", "a b", "a\0", "é", &"a".repeat(53)] {
             assert_eq!(Channel::for_lock(name), None, "{name}");
         }

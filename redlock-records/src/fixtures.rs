@@ -1,4 +1,4 @@
-//! In-memory records and request helpers for tests.
+//! Provides an in-memory record table and request builders for the unit tests.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -114,7 +114,7 @@ mod tests {
         }
     }
 
-    /// Clients of different versions must use the same counters and channels.
+    /// Clients running different versions must agree on counter and channel names.
     #[test]
     fn colocated_names_have_the_documented_format() {
         let names = ["ab", "a{b", "{a}b", "a}b"].map(|name| colocated_name("kind", name));

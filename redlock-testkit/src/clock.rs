@@ -150,7 +150,7 @@ mod tests {
         Moment::from_duration(Duration::from_millis(millis))
     }
 
-    /// The milliseconds that the clock has counted since its start.
+    /// Returns how many milliseconds `clock` has counted by true time `millis`.
     fn elapsed_millis(clock: &SteppableClock, millis: u64) -> u64 {
         clock.read(at(millis)).millis() - START.millis()
     }
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stopped_clock_never_reaches_a_later_time() {
+    fn stopped_clock_never_reaches_a_later_time() {
         let mut clock = SteppableClock::new(at(0));
         clock.set_rate(at(10), ClockRate::new(0.0));
         assert_eq!(elapsed_millis(&clock, 1000), 10);

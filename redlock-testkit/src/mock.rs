@@ -137,7 +137,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     #[should_panic(expected = "fewer than expected")]
-    async fn an_unmet_expectation_fails_a_test_of_the_documented_form() {
+    async fn unmet_expectation_panics_with_documented_pattern() {
         let mut node = MockLockNode::new();
         node.expect_label().return_const("a".to_owned());
         node.expect_info().return_const(NodeInfo::new());

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_reader_gets_the_newest_notifications() {
+    fn slow_reader_gets_the_newest_notifications() {
         let buffer = Arc::default();
         let stream = stream(&buffer);
         (1..=1_000).for_each(|number| buffer.notify(notification(number)));
@@ -194,7 +194,7 @@ mod tests {
         assert_eq!(found, (993..=1_000).map(notification).collect::<Vec<_>>());
     }
 
-    /// Locks the buffer when it is woken, and counts how often that happens.
+    /// A waker that asserts that the buffer is unlocked, and counts its wakeups.
     struct LockingWaker(Arc<NotificationBuffer>, AtomicUsize);
 
     impl Wake for LockingWaker {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_notification_and_the_end_wake_the_reader_after_unlocking() {
+    fn notify_and_close_wake_reader_after_unlocking() {
         let buffer: Arc<NotificationBuffer> = Arc::default();
         let mut stream = stream(&buffer);
         let wakes = Arc::new(LockingWaker(Arc::clone(&buffer), AtomicUsize::new(0)));
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handle_identifies_its_stream_and_does_not_keep_it_alive() {
+    fn handle_identifies_its_stream_and_does_not_keep_it_alive() {
         let one = stream(&Arc::default());
         let other = stream(&Arc::default());
         let handle = one.handle();

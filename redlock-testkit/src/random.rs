@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_the_same_numbers_everywhere() {
+    fn seed_produces_stable_sequence() {
         let random = SimRandom::new(1);
         let numbers: Vec<u64> = (0..3).map(|_| random.next_u64()).collect();
         assert_eq!(numbers, EXPECTED);
@@ -97,7 +97,7 @@ mod tests {
     ];
 
     #[test]
-    fn ranges_include_their_limits() {
+    fn random_values_respect_range_bounds() {
         let random = SimRandom::new(3);
         let ns = Duration::from_nanos;
         let mut seen = [0; 3];

@@ -122,14 +122,15 @@ mod tests {
     use super::*;
     use crate::blocking::{Guard, Listing, ListingError, ReentrantGuard};
 
-    const LONG: Duration = Duration::from_secs(60);
+    const MINUTE: Duration = Duration::from_secs(60);
 
     fn start(nodes: &[MemoryNode]) -> Bridge {
-        Bridge::start(Redlock::builder().nodes(nodes.to_vec()).ttl(LONG)).unwrap()
+        Bridge::start(Redlock::builder().nodes(nodes.to_vec()).ttl(MINUTE)).unwrap()
     }
 
-    /// Simulates a fork, which would need unsafe code, by changing the process id. Unlike after a
-    /// real fork, the thread still runs, and would execute a release that must not happen.
+    /// Simulates a fork by changing the recorded process ID, since a real fork requires unsafe
+    /// code. Unlike in a real child process, the runtime thread keeps running, so any release sent
+    /// by mistake takes effect.
     fn fork(bridge: &Bridge) {
         bridge.pid.fetch_add(1, Ordering::Relaxed);
     }
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forked_process_cannot_use_or_release_the_locks_of_its_parent() {
+    fn forked_child_cannot_use_or_release_parent_locks() {
         let nodes = MemoryNode::cluster(3);
         let parent = start(&nodes);
         let acquired = |name| {
@@ -172,8 +173,8 @@ mod tests {
                 .unwrap_err(),
         );
         let guard = Guard::new(one, &child);
-        assert_fork_error(guard.extend(LONG).unwrap_err());
-        assert_fork_error(guard.lost(LONG).unwrap_err());
+        assert_fork_error(guard.extend(MINUTE).unwrap_err());
+        assert_fork_error(guard.lost(MINUTE).unwrap_err());
         let mut listing = Listing {
             locks: Some(Box::pin(listed)),
             bridge: Arc::clone(&child),
@@ -188,25 +189,25 @@ mod tests {
         drop(ReentrantGuard::new(nested, &child));
         drop(listing);
         drop(child);
-        // Waits for releases, if there were any.
-        assert!(runtime.block_on(original.flush(LONG)));
-        assert_eq!(count_keys(&nodes), 9, "the parent still holds its locks");
+        // Wait for any stray releases to complete.
+        assert!(runtime.block_on(original.flush(MINUTE)));
+        assert_eq!(count_keys(&nodes), 9, "the parent's locks were released");
     }
 
     #[test]
-    fn a_computation_that_forks_does_not_release_the_lock_of_its_parent() {
+    fn fork_during_get_or_compute_does_not_release_parent_lock() {
         let nodes = MemoryNode::cluster(3);
         let redlock = crate::blocking::Redlock {
             bridge: Arc::new(start(&nodes)),
         };
         let original = redlock.bridge.redlock.clone();
         let cache = MemoryCache::on_tokio();
-        let result = redlock.get_or_compute(&cache, "key", LONG).run(|| {
+        let result = redlock.get_or_compute(&cache, "key", MINUTE).run(|| {
             fork(&redlock.bridge);
             Ok::<_, Infallible>("value".to_owned())
         });
         assert!(matches!(result, Err(ComputeError::Lock(error)) if is_fork_error(&error)));
-        assert!(redlock.bridge.runtime.block_on(original.flush(LONG)));
-        assert_eq!(count_keys(&nodes), 3, "the parent still holds its lock");
+        assert!(redlock.bridge.runtime.block_on(original.flush(MINUTE)));
+        assert_eq!(count_keys(&nodes), 3, "the parent's lock was released");
     }
 }

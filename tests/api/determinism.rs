@@ -1,4 +1,4 @@
-//! Unit tests on nodes in memory have the same result in each run.
+//! Verifies that seeded clients behave deterministically on in-memory nodes.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -11,19 +11,19 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::{SECOND, paused_runtime};
 
-/// How many different results 100 runs have.
-fn results(test: impl AsyncFn() -> Vec<Duration>) -> usize {
+/// Runs `test` 100 times and returns the number of distinct results.
+fn count_distinct_results(test: impl AsyncFn() -> Vec<Duration>) -> usize {
     (0..100)
         .map(|_| paused_runtime().block_on(test()))
         .collect::<HashSet<_>>()
         .len()
 }
 
-fn seeded() -> RedlockBuilder {
+fn seeded_builder() -> RedlockBuilder {
     Redlock::builder().random(SimRandom::new(1))
 }
 
-/// When the lock would expire after some renewals.
+/// Holds a lock through a few renewals and returns its expiry time, relative to the call.
 async fn hold(redlock: Redlock) -> Duration {
     let start = Instant::now();
     let guard = redlock.lock("r").await.unwrap();
@@ -43,29 +43,44 @@ async fn three_clients_after_an_outage(builder: RedlockBuilder) -> Vec<Duration>
 }
 
 #[test]
-fn tests_have_one_result() {
-    assert_eq!(results(async || vec![hold(testkit::redlock(3)).await]), 1);
-    assert_eq!(results(|| three_clients_after_an_outage(seeded())), 1);
+fn seeded_clients_are_deterministic() {
+    assert_eq!(
+        count_distinct_results(async || vec![hold(testkit::redlock(3)).await]),
+        1
+    );
+    assert_eq!(
+        count_distinct_results(|| three_clients_after_an_outage(seeded_builder())),
+        1
+    );
 }
 
-/// The name of a holder has the process ID, which is different in each run.
+/// The default holder name includes the process ID, which changes from run to run.
 #[tokio::test(start_paused = true)]
-async fn the_result_does_not_depend_on_the_name_of_the_holder() {
-    let client = |owner| seeded().nodes(MemoryNode::cluster(3)).owner(owner).build();
+async fn renewal_timing_is_independent_of_holder_name() {
+    let client = |owner| {
+        seeded_builder()
+            .nodes(MemoryNode::cluster(3))
+            .owner(owner)
+            .build()
+    };
     let one = hold(client("host/4711").unwrap()).await;
     let other = hold(client("host/4712").unwrap()).await;
     assert_eq!(one, other);
 }
 
 #[test]
-fn clients_without_a_seed_stay_random() {
-    assert!(results(async || vec![hold(redlocks::memory::builder().build().unwrap()).await]) > 1);
-    assert!(results(|| three_clients_after_an_outage(Redlock::builder())) > 1);
+fn unseeded_clients_stay_random() {
+    assert!(
+        count_distinct_results(async || vec![
+            hold(redlocks::memory::builder().build().unwrap()).await
+        ]) > 1
+    );
+    assert!(count_distinct_results(|| three_clients_after_an_outage(Redlock::builder())) > 1);
 }
 
 #[tokio::test]
 async fn clients_from_one_seeded_builder_have_different_tokens() {
-    let builder = seeded().nodes(MemoryNode::cluster(1));
+    let builder = seeded_builder().nodes(MemoryNode::cluster(1));
     let one = builder.clone().build().unwrap().lock("a").await.unwrap();
     let other = builder.build().unwrap().lock("b").await.unwrap();
     assert_ne!(one.token().as_bytes()[..40], other.token().as_bytes()[..40]);

@@ -1,14 +1,14 @@
-//! The dashboard uses exactly the metrics that the book lists.
+//! Verifies that the example dashboard uses exactly the metrics listed in the book.
 
 use std::{collections::BTreeSet, fs, path::Path, sync::LazyLock};
 
 use serde_json::Value;
 
-fn file(path: &str) -> String {
+fn read_repo_file(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)).unwrap()
 }
 
-/// A row of the table in the book.
+/// A row in the book's metrics table.
 pub(crate) struct Metric {
     pub(crate) name: &'static str,
     pub(crate) kind: &'static str,
@@ -39,8 +39,8 @@ fn parse_row(row: &'static str) -> Metric {
     }
 }
 
-/// All queries of the dashboard.
-fn queries(value: &Value, found: &mut Vec<String>) {
+/// Recursively appends every query in the dashboard JSON to `found`.
+fn collect_queries(value: &Value, found: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
@@ -48,23 +48,25 @@ fn queries(value: &Value, found: &mut Vec<String>) {
                     Value::String(text) if name == "expr" || name == "query" => {
                         found.push(text.clone());
                     }
-                    value => queries(value, found),
+                    value => collect_queries(value, found),
                 }
             }
         }
-        Value::Array(values) => values.iter().for_each(|value| queries(value, found)),
+        Value::Array(values) => values
+            .iter()
+            .for_each(|value| collect_queries(value, found)),
         _ => {}
     }
 }
 
-/// The words of a query, except in quoted strings.
+/// Splits a query into words, skipping quoted strings.
 fn words(query: &str) -> Vec<&str> {
     let unquoted = query.split('"').step_by(2);
     let words = unquoted.flat_map(|part| part.split(|c: char| !c.is_alphanumeric() && c != '_'));
     words.filter(|word| !word.is_empty()).collect()
 }
 
-/// The metric that a time series belongs to, and the suffix of the series.
+/// Splits a time series name into its documented metric and suffix.
 fn metric(series: &str) -> Option<(&'static Metric, &str)> {
     METRICS.iter().find_map(|metric| {
         let suffix = series.strip_prefix(metric.name)?;
@@ -76,7 +78,7 @@ fn metric(series: &str) -> Option<(&'static Metric, &str)> {
     })
 }
 
-/// The errors in a query.
+/// Returns a message for each undocumented metric or label in `query`.
 fn errors(query: &str) -> Vec<String> {
     let mut errors = Vec::new();
     let mut labels = BTreeSet::new();
@@ -105,10 +107,11 @@ fn errors(query: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_dashboard_uses_all_metrics_and_no_others() {
-    let dashboard = serde_json::from_str(&file("examples/metrics_dashboard.json")).unwrap();
+fn dashboard_uses_exactly_the_documented_metrics() {
+    let dashboard =
+        serde_json::from_str(&read_repo_file("examples/metrics_dashboard.json")).unwrap();
     let mut found = Vec::new();
-    queries(&dashboard, &mut found);
+    collect_queries(&dashboard, &mut found);
     let mut used = BTreeSet::new();
     for query in &found {
         assert_eq!(errors(query), [""; 0], "{query}");
@@ -120,7 +123,7 @@ fn the_dashboard_uses_all_metrics_and_no_others() {
 }
 
 #[test]
-fn errors_in_queries_are_found() {
+fn query_check_detects_unknown_metrics_and_labels() {
     assert_eq!(
         errors("sum by (reason) (rate(redlock_losses_total[5m]))"),
         [""; 0]
@@ -130,7 +133,7 @@ fn errors_in_queries_are_found() {
     assert_eq!(
         errors("redlock_wait_seconds").len(),
         1,
-        "the series of a histogram have suffixes"
+        "a histogram series requires a suffix"
     );
     assert_eq!(
         errors("sum by (kind) (redlock_losses_total)"),

@@ -1,4 +1,4 @@
-//! `redlocks::memory::builder`: locks within one process that runs for a long time.
+//! Tests the in-memory backend (`redlocks::memory::builder`) as a long-running process uses it.
 
 use std::{
     ops::Range,
@@ -13,7 +13,8 @@ use redlocks_tests::FLUSH_TIMEOUT;
 
 const MS: Duration = Duration::from_millis(1);
 
-/// Each name leaves behind a key that expires, a fence counter, and a subscription that has ended.
+/// Abandons one lock per number, leaving behind an expiring key, a fence counter and a closed
+/// subscription.
 async fn abandon_locks(redlock: &Redlock, numbers: Range<u32>) {
     for number in numbers {
         let lock = redlock.lock(format!("order:{number}")).ttl(100 * MS);
@@ -23,9 +24,9 @@ async fn abandon_locks(redlock: &Redlock, numbers: Range<u32>) {
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
 }
 
-/// The clock stands still, so it cannot make the later token larger.
+/// Time is paused, so the clock can't account for the later token being larger.
 #[tokio::test(start_paused = true)]
-async fn a_fencing_token_does_not_go_back_when_its_counter_is_removed() {
+async fn fencing_token_increases_after_counter_is_pruned() {
     let redlock = redlocks::memory::builder().build().unwrap();
     let fence = async |name: &str| {
         let guard = redlock.lock(name).fenced().await.unwrap();
@@ -41,9 +42,9 @@ async fn a_fencing_token_does_not_go_back_when_its_counter_is_removed() {
     assert!(fence("account").await > before);
 }
 
-/// So the tokens of a restarted program are larger than those that it has stored.
+/// This keeps a restarted application's tokens above any that it stored before the restart.
 #[tokio::test]
-async fn fencing_tokens_start_from_the_time_of_day() {
+async fn fencing_tokens_start_from_wall_clock() {
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros();
     let before = now();
     let redlock = redlocks::memory::builder().build().unwrap();
@@ -61,7 +62,7 @@ async fn fencing_tokens_start_from_the_time_of_day() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn held_locks_outlive_the_removal_of_expired_ones() {
+async fn pruning_expired_locks_keeps_held_locks() {
     let redlock = redlocks::memory::builder().build().unwrap();
     let guard = redlock.lock("held").fenced().await.unwrap();
     abandon_locks(&redlock, 0..600).await;
@@ -89,7 +90,7 @@ async fn another_task_unlocks_by_name_and_token() {
 }
 
 #[test]
-fn the_blocking_api_has_locks_in_memory() {
+fn blocking_api_supports_in_memory_locks() {
     let redlock = blocking::Redlock::new(redlocks::memory::builder().ttl(600_000 * MS)).unwrap();
     let _guard = redlock.lock("job").unwrap();
     assert!(redlock.try_lock("job").unwrap().is_none());

@@ -1,7 +1,7 @@
-//! An application that uses locks, tested in a simulated network and in virtual time.
-//! `docs/testing.md` explains it.
+//! Tests a sample application on a simulated network in virtual time. See `docs/testing.md` for an
+//! introduction.
 
-/// The application: runs each job once, however many runners there are.
+/// The application under test, which runs each job once regardless of the number of runners.
 mod app {
     use std::{
         collections::BTreeSet,
@@ -12,20 +12,20 @@ mod app {
 
     use redlocks::Redlock;
 
-    /// The finished jobs and steps, which all runners share. A real application would use a
+    /// A record of completed jobs and steps, shared by all runners. A real application would use a
     /// database.
     #[derive(Clone, Default)]
     pub(crate) struct Journal(Arc<Mutex<(BTreeSet<String>, Vec<String>)>>);
 
     #[derive(Debug, PartialEq)]
     pub(crate) enum Outcome {
-        /// This runner did the job.
+        /// This runner completed the job.
         Done,
-        /// The job was already done, or another runner is doing it.
+        /// The job was already done, or another runner is working on it.
         Skipped,
-        /// The lock was lost. Another runner may continue.
+        /// The lock was lost, so another runner may take over.
         Lost,
-        /// Too few nodes answered, so nothing was done.
+        /// There was no quorum, so the job didn't start.
         NoLockService,
     }
 
@@ -35,7 +35,7 @@ mod app {
     }
 
     impl Runner {
-        /// Does a job with this number of steps.
+        /// Runs `job` under its lock, calling `step` once for each of its `steps`.
         pub(crate) async fn run<S: Future<Output = ()>>(
             &self,
             job: &str,
@@ -95,8 +95,8 @@ use redlocks::Redlock;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A runner in its own process. Its random numbers depend on the seed, so a failed run can be
-/// repeated.
+/// Creates a runner in its own simulated process. Its RNG is derived from the simulation's seed,
+/// which makes failures reproducible.
 fn runner(sim: &SimRuntime, cluster: &SimCluster, journal: &Journal) -> (Runner, SimClient) {
     let process = sim.client();
     let redlock = Redlock::builder()
@@ -115,7 +115,7 @@ fn runner(sim: &SimRuntime, cluster: &SimCluster, journal: &Journal) -> (Runner,
 }
 
 #[test]
-fn two_runners_do_a_job_once() {
+fn job_runs_once_across_two_runners() {
     for seed in 0..20 {
         let sim = SimRuntime::new(seed);
         let journal = Journal::default();
@@ -125,7 +125,7 @@ fn two_runners_do_a_job_once() {
         let step = || process.sleep(SECOND);
         let outcomes =
             sim.block_on(async { join!(one.run("bill", 3, step), two.run("bill", 3, step)) });
-        // Both may fail if they start at the same time, but only one may succeed.
+        // Runners that start simultaneously may both fail, but at most one can succeed.
         assert_ne!(outcomes, (Outcome::Done, Outcome::Done), "seed {seed}");
         let again = sim.block_on(two.run("bill", 3, step));
         assert!(
@@ -137,7 +137,7 @@ fn two_runners_do_a_job_once() {
 }
 
 #[test]
-fn the_same_seed_repeats_a_run() {
+fn same_seed_reproduces_run() {
     let run = |seed| {
         let sim = SimRuntime::new(seed);
         let journal = Journal::default();
@@ -145,7 +145,7 @@ fn the_same_seed_repeats_a_run() {
         let (one, process) = runner(&sim, &cluster, &journal);
         let (two, _) = runner(&sim, &cluster, &journal);
         let lock = async |runner: &Runner| {
-            // The second runner waits for a random time.
+            // The second runner retries after a random delay.
             let guard = runner.redlock.lock("job:bill").await.unwrap();
             process.sleep(SECOND).await;
             guard.release().await;
@@ -160,7 +160,7 @@ fn the_same_seed_repeats_a_run() {
 }
 
 #[test]
-fn a_runner_works_without_one_node_but_not_without_a_majority() {
+fn runner_tolerates_one_node_failure_but_not_quorum_loss() {
     let sim = SimRuntime::new(1);
     let journal = Journal::default();
     let cluster = SimCluster::new(&sim, 3);
@@ -180,7 +180,7 @@ fn a_runner_works_without_one_node_but_not_without_a_majority() {
 }
 
 #[test]
-fn a_runner_that_was_paused_for_too_long_stops() {
+fn runner_stops_after_pause_longer_than_ttl() {
     let sim = SimRuntime::new(1);
     let journal = Journal::default();
     let cluster = SimCluster::new(&sim, 3);
@@ -190,7 +190,7 @@ fn a_runner_that_was_paused_for_too_long_stops() {
     let pause = process.clone();
     let job = process.run(async move {
         let step = || {
-            // Pauses the whole process during a step, as when a virtual machine is moved.
+            // Freeze the whole process mid-step, as a VM migration would.
             pause.freeze(6 * SECOND);
             pause.sleep(SECOND)
         };
@@ -201,7 +201,7 @@ fn a_runner_that_was_paused_for_too_long_stops() {
     assert_eq!(
         journal.steps(),
         0,
-        "it must notice the loss before it writes"
+        "the runner must detect the loss before writing"
     );
     assert_eq!(
         sim.block_on(other.run("bill", 2, || sim.sleep(SECOND))),

@@ -1,6 +1,6 @@
-//! Tests of the public API that need no server. The nodes are in memory.
+//! Tests the public API against in-memory nodes. No server is required.
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod blocking;
 mod determinism;

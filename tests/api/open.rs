@@ -1,8 +1,8 @@
-//! The arguments of `open`. It does not connect, so these tests need no server.
+//! Tests how `open` parses its arguments. It connects lazily, so no server is required.
 
 use redlocks::{Error, blocking};
 
-/// Checks that both APIs create this number of nodes.
+/// Asserts that both the async and the blocking `open` create `$count` nodes from each argument.
 macro_rules! assert_nodes {
     ($count:literal: $($urls:expr),+) => {$(
         assert_eq!(redlocks::open($urls).unwrap().quorum().node_count(), $count);
@@ -11,20 +11,20 @@ macro_rules! assert_nodes {
 }
 
 #[test]
-fn one_string_is_one_server() {
+fn single_url_creates_one_node() {
     let url = String::from("redis://a");
     assert_nodes!(1: "redis://a", &url, url.clone(), [&url]);
 }
 
 #[test]
-fn collections_and_iterators_are_several_servers() {
+fn collections_and_iterators_create_one_node_per_url() {
     let urls = ["redis://a", "redis://b", "redis://c"];
     let owned = urls.map(String::from).to_vec();
     assert_nodes!(3: urls, &urls[..], urls.to_vec(), &owned, owned.clone(), owned.iter());
 }
 
 #[test]
-fn one_invalid_string_is_an_error_without_its_password() {
+fn invalid_url_error_omits_password() {
     for url in [
         "",
         "redis://:secret@a:port",
@@ -37,19 +37,19 @@ fn one_invalid_string_is_an_error_without_its_password() {
 }
 
 #[test]
-fn an_invalid_url_is_rejected_and_the_error_contains_no_password() {
+fn blocking_open_rejects_invalid_url_lists_without_leaking_password() {
     let error = blocking::open(["redis://:secret@host:not-a-port"]).unwrap_err();
     assert!(matches!(error, Error::Config(_)), "{error}");
     assert!(!error.to_string().contains("secret"), "{error}");
     let duplicate = blocking::open(["redis://127.0.0.1:1", "redis://127.0.0.1:1"]).unwrap_err();
     assert!(matches!(duplicate, Error::Config(_)), "{duplicate}");
-    // An empty list must not mean a default server.
+    // An empty list must not fall back to a default server.
     let none = blocking::open(Vec::<String>::new()).unwrap_err();
     assert!(matches!(none, Error::Config(_)), "{none}");
 }
 
 #[test]
-fn a_mistyped_scheme_gets_a_list_of_the_known_ones() {
+fn unknown_scheme_error_lists_supported_schemes() {
     for url in [
         "postgress://app:secret@db/shop",
         "redis-clusters://:secret@a",
@@ -57,8 +57,8 @@ fn a_mistyped_scheme_gets_a_list_of_the_known_ones() {
         "secret",
     ] {
         let error = redlocks::open(["redis://a", url]).unwrap_err().to_string();
-        let start = "node 2: missing or unknown URL scheme: expected redis://, rediss://, ";
-        assert!(error.starts_with(start), "{error}");
+        let prefix = "node 2: missing or unknown URL scheme: expected redis://, rediss://, ";
+        assert!(error.starts_with(prefix), "{error}");
         assert!(
             error.ends_with(", postgres://, mysql:// or kubernetes://"),
             "{error}"
@@ -68,7 +68,7 @@ fn a_mistyped_scheme_gets_a_list_of_the_known_ones() {
 }
 
 #[test]
-fn the_synonyms_of_each_scheme_are_accepted() {
+fn scheme_aliases_are_accepted() {
     assert_nodes!(1: "REDIS://a", "valkey://a", "valkeys://a", "valkey-cluster://a");
     assert_nodes!(1: "rediss-sentinel://a?sentinelServiceName=main");
     assert_nodes!(1: "postgresql://app@a/shop", "mariadb://app@a/shop");
@@ -77,12 +77,12 @@ fn the_synonyms_of_each_scheme_are_accepted() {
 }
 
 #[test]
-fn a_string_can_have_several_urls() {
+fn string_can_contain_multiple_urls() {
     assert_nodes!(3: "redis://a redis://b,postgres://app@c,d/shop");
 }
 
 #[test]
-fn a_program_needs_one_conversion_for_all_errors_of_its_setup() {
+fn setup_errors_need_only_one_from_impl() {
     #[derive(Debug)]
     struct Failed;
 

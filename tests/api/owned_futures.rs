@@ -1,5 +1,5 @@
-//! The futures of locks and recipes own what they need, so one-liners work in `spawn`, `select!`,
-//! `try_join!` and `map`.
+//! Verifies, against in-memory nodes, that lock and recipe futures own their data, so they can be
+//! written inline in `spawn`, `select!`, `try_join!` and `map`.
 
 use std::future::pending;
 
@@ -9,7 +9,8 @@ use tokio::{select, spawn, time::sleep, try_join};
 
 use crate::support::SECOND;
 
-/// Each call gets a new client, and must succeed with a value that matches the pattern.
+/// Defines a test for each call, asserting that it succeeds with a value matching the pattern.
+/// Every invocation gets a fresh client.
 macro_rules! one_liners {
     ($redlock:ident: $($test:ident: $call:expr => $value:pat,)*) => {$(
         #[tokio::test(start_paused = true)]
@@ -36,7 +37,7 @@ macro_rules! one_liners {
 one_liners! { redlock:
     lock_acquire: redlock.lock("a").acquire() => _,
     lock_try_acquire: redlock.lock("a").fenced().try_acquire() => Some(_),
-    lock_try_acquire_as: redlock.lock("a").try_acquire_with_token(token()) => Some(_),
+    lock_try_acquire_with_token: redlock.lock("a").try_acquire_with_token(token()) => Some(_),
     lock_run: redlock.lock("a").run(async |_| work().await) => 7,
     lock_try_run: redlock.lock("a").try_run(async |_| work().await) => Some(7),
     reentrant_acquire: redlock.lock("a").reentrant().acquire() => _,

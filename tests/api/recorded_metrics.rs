@@ -1,4 +1,4 @@
-//! The book lists exactly the metrics that are recorded.
+//! Verifies that the metrics recorded against in-memory nodes exactly match those in the book.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +20,7 @@ use crate::documented_metrics::{METRICS, Metric};
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Causes every kind of event on this thread, in tokio's paused time.
+/// Triggers every kind of event on the current thread, with Tokio's clock paused.
 fn run_scenario(observer: Arc<dyn Observer>) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().unwrap();
@@ -38,8 +38,8 @@ async fn scenario(observer: Arc<dyn Observer>) {
     let redlock = builder.ttl(SECOND).node_timeout(50 * MS).build().unwrap();
     let name = Resource::new("job:42").unwrap();
     let lock = redlock.lock(name.clone());
-    // Another client holds the lock at first. Then it is acquired, extended, restored on a node,
-    // and adopted.
+    // Wait for another client's lock to expire, then acquire it, extend it, have renewal restore an
+    // evicted key, and adopt it.
     let other = Token::from_bytes(b"the token of another client").unwrap();
     let ttl = Ttl::new(100 * MS).unwrap();
     for node in &nodes {
@@ -51,7 +51,7 @@ async fn scenario(observer: Arc<dyn Observer>) {
     nodes[1].evict(&name);
     sleep(400 * MS).await;
     let guard = redlock.adopt(&guard.into_lease()).await.unwrap();
-    // Without a majority, the lock cannot be renewed and expires.
+    // Without a quorum, renewal fails and the lock expires.
     nodes[0].crash();
     nodes[1].crash();
     guard.lost().await;
@@ -128,7 +128,7 @@ macro_rules! define_recorded {
 define_recorded!(recorded, metrics, metrics_util);
 define_recorded!(recorded_by_0_24, metrics_0_24, metrics_util_0_20);
 
-fn check(
+fn assert_matches_docs(
     recorded: &BTreeMap<String, Recorded>,
     extra_labels: impl Fn(&Metric) -> Vec<&'static str>,
 ) {
@@ -158,17 +158,17 @@ fn check(
 }
 
 #[test]
-fn the_table_lists_the_recorded_metrics() {
-    check_default_metrics(&recorded(MetricsObserver::new));
+fn recorded_metrics_match_documentation() {
+    assert_default_metrics(&recorded(MetricsObserver::new));
 }
 
 #[test]
 fn metrics_0_24_recorder_receives_every_metric() {
-    check_default_metrics(&recorded_by_0_24(MetricsObserver::new));
+    assert_default_metrics(&recorded_by_0_24(MetricsObserver::new));
 }
 
-fn check_default_metrics(recorded: &BTreeMap<String, Recorded>) {
-    check(recorded, |_| Vec::new());
+fn assert_default_metrics(recorded: &BTreeMap<String, Recorded>) {
+    assert_matches_docs(recorded, |_| Vec::new());
     let sum = |name: &str, labels: &[&str]| {
         let labels: Vec<_> = labels.iter().map(|&label| label.to_owned()).collect();
         let series = &recorded[name].series;
@@ -208,10 +208,10 @@ fn check_default_metrics(recorded: &BTreeMap<String, Recorded>) {
 }
 
 #[test]
-fn the_resource_label_has_the_value_of_the_function() {
+fn resource_label_uses_callback_result() {
     let kind = |resource: &Resource| resource.as_str().split(':').next().unwrap().to_owned();
     let recorded = recorded(|| MetricsObserver::new().resource_label(kind));
-    check(&recorded, |metric| {
+    assert_matches_docs(&recorded, |metric| {
         if metric.labels.contains(&"node") {
             Vec::new()
         } else {

@@ -1,4 +1,5 @@
-//! Everyday ways to pass a name and to use a shared guard.
+//! Verifies, against in-memory nodes, that the API accepts common string types as names and that a
+//! guard is usable through a shared reference.
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
@@ -31,7 +32,7 @@ async fn any_string_type_names_a_lock() {
     }
 }
 
-/// Only has to compile.
+/// Checks the signatures at compile time. Never called.
 #[expect(dead_code)]
 fn any_string_type_names_a_recipe(redlock: &Redlock, name: &&str, cow: Cow<str>, guard: &Guard) {
     drop(redlock.semaphore(name, 2));
@@ -40,7 +41,7 @@ fn any_string_type_names_a_recipe(redlock: &Redlock, name: &&str, cow: Cow<str>,
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_resource_compares_with_a_string() {
+async fn resource_is_comparable_to_str() {
     let guard = Nodes::new(1).redlock().lock("a").await.unwrap();
     assert_eq!(guard.resource(), "a");
     assert_ne!(guard.resource(), "b");
@@ -49,12 +50,12 @@ async fn a_resource_compares_with_a_string() {
 }
 
 #[test]
-fn a_ttl_converts_into_a_duration() {
+fn ttl_converts_into_duration() {
     assert_eq!(Duration::from(Ttl::new(SECOND).unwrap()), SECOND);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guard_can_be_extended_inside_while_held() {
+async fn guard_can_be_extended_inside_while_held() {
     let guard = Nodes::new(3).redlock().lock("a").fenced().await.unwrap();
     let work = async {
         for _ in 0..5 {
@@ -67,7 +68,7 @@ async fn a_guard_can_be_extended_inside_while_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_longer_of_two_concurrent_extensions_wins_in_either_order() {
+async fn longer_concurrent_extension_wins_in_either_order() {
     for delay in [Fault::DelayRequest(20 * MS), Fault::DelayReply(20 * MS)] {
         for (slow, fast) in [(2 * SECOND, 10 * SECOND), (10 * SECOND, 2 * SECOND)] {
             let nodes = Nodes::new(3);

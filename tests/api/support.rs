@@ -1,4 +1,4 @@
-//! In-memory nodes that fail on demand.
+//! Provides in-memory nodes with fault injection, along with shared timing helpers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use redlocks::{
 };
 use redlocks_tests::FLUSH_TIMEOUT;
 
-/// The nodes `a`, `b`, `c` …, and the seeded generator that their clients share.
+/// Nodes labeled `a`, `b`, `c` and so on, plus a seeded RNG shared by their clients.
 pub(crate) struct Nodes(pub(crate) Vec<Arc<FaultyNode<MemoryNode>>>, Arc<SimRandom>);
 
 impl Nodes {
@@ -30,7 +30,7 @@ impl Nodes {
             .random(Arc::clone(&self.1))
     }
 
-    /// A redlock with a TTL of one second, a node timeout of 50 ms, and no renewal.
+    /// Returns a client with a one-second TTL, a 50 ms node timeout and renewal disabled.
     pub(crate) fn redlock(&self) -> Redlock {
         let builder = self.builder().ttl(SECOND).node_timeout(50 * MS);
         builder.renewal(Renewal::off()).build().unwrap()
@@ -44,7 +44,7 @@ impl Nodes {
         self.0[node].inner()
     }
 
-    /// The token that each node stores for the resource.
+    /// Returns the token that each node stores for `resource`.
     pub(crate) fn tokens(&self, resource: &str) -> Vec<Option<Token>> {
         let token = |node: &Arc<FaultyNode<MemoryNode>>| {
             let keys = node.inner().keys();
@@ -60,21 +60,22 @@ impl Nodes {
         self.0.iter().map(|node| node.inner().keys().len()).sum()
     }
 
-    /// Waits for the clean-up, and checks that it removed all keys before they could expire.
+    /// Waits for background cleanup and asserts that it removed every key before it could expire.
+    /// Keys created by `occupy` are ignored.
     pub(crate) async fn assert_clean(&self, redlock: &Redlock) {
-        let before = TokioRuntime::new().now();
+        let start = TokioRuntime::new().now();
         assert!(redlock.flush(FLUSH_TIMEOUT).await);
-        let took = TokioRuntime::new().now().duration_since(before);
+        let elapsed = TokioRuntime::new().now().duration_since(start);
         assert!(
-            took < 900 * MS,
-            "the clean-up took {took:?}, so the TTL may have removed the keys"
+            elapsed < 900 * MS,
+            "cleanup took {elapsed:?}, so the keys may simply have expired"
         );
         let keys = self.0.iter().flat_map(|node| node.inner().keys());
-        let left: Vec<_> = keys.filter(|key| key.token != other_client()).collect();
-        assert!(left.is_empty(), "these keys are left: {left:?}");
+        let leaked: Vec<_> = keys.filter(|key| key.token != other_client()).collect();
+        assert!(leaked.is_empty(), "leaked keys: {leaked:?}");
     }
 
-    /// Another client acquires the resource on these nodes.
+    /// Acquires `resource` on the given nodes on behalf of another client.
     pub(crate) async fn occupy(
         &self,
         nodes: impl IntoIterator<Item = usize>,
@@ -92,7 +93,7 @@ impl Nodes {
         }
     }
 
-    /// The other client releases the resource on these nodes.
+    /// Releases the keys that `occupy` created on the given nodes.
     pub(crate) async fn vacate(&self, nodes: impl IntoIterator<Item = usize>, resource: &str) {
         let resource = Resource::new(resource).unwrap();
         let token = other_client();
@@ -109,12 +110,12 @@ fn other_client() -> Token {
 pub(crate) const MS: Duration = Duration::from_millis(1);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
-/// The validity of a lock with a TTL of one second, after a drift allowance of 1 % plus 2 ms.
+/// The validity left by a one-second TTL after the drift allowance (1% plus 2 ms).
 pub(crate) const VALIDITY: Duration = Duration::from_millis(988);
-/// How long before the end of the validity a loss is reported, at most.
+/// The maximum time by which a loss report may precede the guard's expiry.
 pub(crate) const LEAD: Duration = Duration::from_millis(16);
 
-/// A runtime on this thread, with virtual time. It stands still outside `block_on`.
+/// Returns a current-thread runtime whose virtual clock only advances inside `block_on`.
 pub(crate) fn paused_runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread()
         .enable_time()

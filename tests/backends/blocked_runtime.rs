@@ -1,4 +1,5 @@
-//! A synchronous step blocks the runtime of a holder for longer than the default TTL.
+//! Verifies lock renewal against real servers while synchronous code blocks the holder's runtime,
+//! usually for longer than the TTL.
 
 use std::{
     io::Read,
@@ -26,33 +27,33 @@ use tokio::{runtime::Builder, time::sleep};
 
 use crate::support::{HOUR, LONG, MS, wait_until};
 
-const STEP: Duration = Duration::from_secs(12);
+const BLOCK_TIME: Duration = Duration::from_secs(12);
 
 #[derive(Clone, Copy, Debug)]
-enum Place {
+enum Blocker {
     Job,
     OtherTask,
 }
 
-on_each_backend!(#[ignore = "slow"] sync a_job_runs_once);
-fn a_job_runs_once(kind: BackendKind) {
-    let store = kind.start();
-    let url = &store.url();
+on_each_backend!(#[ignore = "slow"] sync job_runs_once);
+fn job_runs_once(kind: BackendKind) {
+    let backend = kind.start();
+    let url = &backend.url();
     thread::scope(|scope| {
-        for place in [Place::Job, Place::OtherTask] {
+        for blocker in [Blocker::Job, Blocker::OtherTask] {
             for workers in [None, Some(1), Some(8)] {
-                let hosts = [(); 2].map(|()| scope.spawn(move || host(url, place, workers)));
+                let hosts = [(); 2].map(|()| scope.spawn(move || run_host(url, blocker, workers)));
                 scope.spawn(move || {
                     let runs = hosts.map(|host| host.join().unwrap());
-                    assert_eq!(runs.iter().flatten().count(), 1, "{place:?}, {workers:?}");
+                    assert_eq!(runs.iter().flatten().count(), 1, "{blocker:?}, {workers:?}");
                 });
             }
         }
     });
 }
 
-/// Runs the job on a new runtime, unless the other host does.
-fn host(url: &str, place: Place, workers: Option<usize>) -> Option<()> {
+/// Runs the job on a new runtime, returning `None` if the other host ran it instead.
+fn run_host(url: &str, blocker: Blocker, workers: Option<usize>) -> Option<()> {
     let runtime = match workers {
         None => Builder::new_current_thread().enable_all().build(),
         Some(count) => Builder::new_multi_thread()
@@ -63,15 +64,15 @@ fn host(url: &str, place: Place, workers: Option<usize>) -> Option<()> {
     let runtime = runtime.unwrap();
     let step = async {
         sleep(100 * MS).await;
-        thread::sleep(STEP);
+        thread::sleep(BLOCK_TIME);
     };
-    let job = async move |_| match place {
-        Place::Job => step.await,
-        Place::OtherTask => tokio::spawn(step).await.unwrap(),
+    let job = async move |_| match blocker {
+        Blocker::Job => step.await,
+        Blocker::OtherTask => tokio::spawn(step).await.unwrap(),
     };
     let once = redlocks::open(url)
         .unwrap()
-        .once(format!("{place:?} {workers:?}"), 1, HOUR);
+        .once(format!("{blocker:?} {workers:?}"), 1, HOUR);
     runtime
         .block_on(runtime.spawn(async move { once.run(job).await.unwrap() }))
         .unwrap()
@@ -82,11 +83,11 @@ on_each_backend!(
     every_recipe_keeps_its_lock
 );
 async fn every_recipe_keeps_its_lock(kind: BackendKind) {
-    let store = kind.start();
-    // On a store of records, each request of a write lock is 33 writes, and its release may have to wait
-    // for a renewal. On a busy machine, that can take longer than the default node timeout.
+    let backend = kind.start();
+    // On a record store, every write lock request takes 33 writes, and the release may have to wait
+    // for a renewal. That can exceed the default node timeout on a loaded machine.
     let ttl = Duration::from_secs(32);
-    let builder = redlocks::builder(store.url()).unwrap();
+    let builder = redlocks::builder(backend.url()).unwrap();
     let redlock = builder.ttl(ttl).node_timeout(ttl / 4).build().unwrap();
     let guards = [
         redlock.lock_all(["a", "b"]).await.unwrap(),
@@ -95,7 +96,7 @@ async fn every_recipe_keeps_its_lock(kind: BackendKind) {
         redlock.rw_lock("read").read().await.unwrap(),
         redlock.rw_lock("write").write().await.unwrap(),
     ];
-    // Kubernetes keeps a lock for up to three seconds after its TTL.
+    // Kubernetes keeps a lock for up to three seconds past its TTL.
     thread::sleep(ttl + Duration::from_secs(4));
     for guard in guards {
         guard.check().unwrap();
@@ -106,7 +107,7 @@ async fn every_recipe_keeps_its_lock(kind: BackendKind) {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn locks_stay_held_if_a_majority_of_the_nodes_opens_its_own_connections() {
+async fn lock_stays_held_if_a_quorum_of_nodes_can_open_connections() {
     let servers = Servers::start(3).unwrap();
     let url = servers[0].url();
     let postgres = Postgres::start().unwrap();
@@ -133,11 +134,11 @@ async fn locks_stay_held_if_a_majority_of_the_nodes_opens_its_own_connections() 
         (new().nodes(others).runtime(TokioRuntime::new()), false),
     ];
     let mut guards = Vec::new();
-    for (number, (builder, stays_held)) in builders.into_iter().enumerate() {
+    for (index, (builder, stays_held)) in builders.into_iter().enumerate() {
         let redlock = builder.key_prefix("app:").build().unwrap();
-        guards.push((redlock.lock(number.to_string()).await.unwrap(), stays_held));
+        guards.push((redlock.lock(index.to_string()).await.unwrap(), stays_held));
     }
-    thread::sleep(STEP);
+    thread::sleep(BLOCK_TIME);
     for (guard, stays_held) in guards {
         assert_eq!(guard.is_valid(), stays_held, "{guard:?}");
     }
@@ -145,7 +146,7 @@ async fn locks_stay_held_if_a_majority_of_the_nodes_opens_its_own_connections() 
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_server_that_refuses_the_backup_connection_does_not_cost_the_lock() {
+async fn lock_survives_refused_backup_connection() {
     let server = Server::start().unwrap();
     let guard = redlocks::open(server.url())
         .unwrap()
@@ -155,24 +156,24 @@ async fn a_server_that_refuses_the_backup_connection_does_not_cost_the_lock() {
     server
         .cmd::<()>(&["CONFIG", "SET", "maxclients", "1"])
         .unwrap();
-    thread::sleep(STEP / 2);
-    sleep(STEP / 2).await;
+    thread::sleep(BLOCK_TIME / 2);
+    sleep(BLOCK_TIME / 2).await;
     guard.check().unwrap();
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_key_that_the_thread_restores_does_not_outlive_the_release() {
+async fn key_restored_by_backup_thread_does_not_outlive_release() {
     let servers = Servers::start(3).unwrap();
     let proxy = Proxy::start(&servers[2]).unwrap();
     let redlock = redlocks::open([servers[0].url(), servers[1].url(), proxy.url()]).unwrap();
     let guard = redlock.lock("restored").await.unwrap();
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     servers[2].cmd::<()>(&["DEL", "restored"]).unwrap();
-    // The release gets a new connection, which overtakes that of the thread.
+    // Force the release onto a new connection, where it can overtake the backup thread's request.
     proxy.cut();
     proxy.on_request_containing("SET\r\n$8\r\nrestored", Direction::Requests, Flow::Hold);
-    // The restore times out, and is still on its way during the release.
+    // The restore request times out, but is still in flight during the release.
     thread::sleep(6_600 * MS);
     proxy.freeze();
     proxy.set(Direction::Requests, Flow::Pass);
@@ -180,7 +181,7 @@ async fn a_key_that_the_thread_restores_does_not_outlive_the_release() {
     assert!(guard.release().await.is_released());
     sleep(300 * MS).await;
     proxy.deliver();
-    wait_until("the key was restored", async || {
+    wait_until("the key is restored", async || {
         servers[2].calls("set").unwrap() > sets
     })
     .await;
@@ -188,9 +189,9 @@ async fn a_key_that_the_thread_restores_does_not_outlive_the_release() {
     assert_eq!(servers[2].keys().unwrap(), [""; 0]);
 }
 
-on_each_backend!(#[ignore = "slow"] sync a_lock_survives_steps_that_let_renewals_start_but_not_end);
-fn a_lock_survives_steps_that_let_renewals_start_but_not_end(kind: BackendKind) {
-    let store = kind.start();
+on_each_backend!(#[ignore = "slow"] sync lock_survives_repeated_blocking_mid_renewal);
+fn lock_survives_repeated_blocking_mid_renewal(kind: BackendKind) {
+    let backend = kind.start();
     let work = async |url: &String, step: Duration| {
         let guard = redlocks::open(url)
             .unwrap()
@@ -203,7 +204,7 @@ fn a_lock_survives_steps_that_let_renewals_start_but_not_end(kind: BackendKind) 
         }
         guard.check().unwrap();
     };
-    let url = &store.url();
+    let url = &backend.url();
     thread::scope(|scope| {
         for step in [900 * MS, 1_300 * MS] {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
@@ -214,9 +215,9 @@ fn a_lock_survives_steps_that_let_renewals_start_but_not_end(kind: BackendKind) 
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_node_that_had_not_answered_before_the_step_can_replace_another() {
+async fn initially_unresponsive_node_can_replace_crashed_node_in_quorum() {
     let mut servers = Servers::start(3).unwrap();
-    servers[2].stop();
+    servers[2].suspend();
     let guard = redlocks::open(servers.urls())
         .unwrap()
         .lock("r")
@@ -224,49 +225,47 @@ async fn a_node_that_had_not_answered_before_the_step_can_replace_another() {
         .unwrap();
     servers[2].resume();
     servers[0].kill();
-    thread::sleep(STEP);
+    thread::sleep(BLOCK_TIME);
     guard.check().unwrap();
 }
 
-on_each_backend!(#[ignore = "slow"] sync a_frozen_process_loses_its_lock_and_notices);
-fn a_frozen_process_loses_its_lock_and_notices(kind: BackendKind) {
-    let store = kind.start();
-    let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"))
-        .args(["until-lost", &store.url()])
+on_each_backend!(#[ignore = "slow"] sync frozen_process_loses_lock_and_detects_it);
+fn frozen_process_loses_lock_and_detects_it(kind: BackendKind) {
+    let backend = kind.start();
+    let mut child = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"))
+        .args(["until-lost", &backend.url()])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    program
-        .stdout
-        .as_mut()
-        .unwrap()
-        .read_exact(&mut [0])
-        .unwrap();
-    kill_process(Pid::from_child(&program), Signal::STOP).unwrap();
-    let other = redlocks::blocking::open(store.url()).unwrap();
+    child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    kill_process(Pid::from_child(&child), Signal::STOP).unwrap();
+    let other = redlocks::blocking::open(backend.url()).unwrap();
     let guard = other.lock_options("job").timeout(LONG).acquire();
-    kill_process(Pid::from_child(&program), Signal::CONT).unwrap();
+    kill_process(Pid::from_child(&child), Signal::CONT).unwrap();
     assert!(guard.unwrap().is_valid());
-    let error = String::from_utf8(program.wait_with_output().unwrap().stderr).unwrap();
+    let error = String::from_utf8(child.wait_with_output().unwrap().stderr).unwrap();
     assert!(error.contains("expired"), "{error}");
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_blocked_leader_keeps_its_lock_only_for_its_progress_timeout() {
+async fn blocked_leader_keeps_lock_only_until_progress_timeout() {
     let server = Server::start().unwrap();
     let election = redlocks::open(server.url())
         .unwrap()
         .leader("l")
-        .progress_timeout(STEP + STEP / 4);
+        .progress_timeout(BLOCK_TIME + BLOCK_TIME / 4);
     let body = async |_| {
-        thread::sleep(STEP);
+        thread::sleep(BLOCK_TIME);
         assert!(election.is_leader());
-        thread::sleep(STEP + STEP / 4);
+        thread::sleep(BLOCK_TIME + BLOCK_TIME / 4);
         assert!(!election.is_leader());
         assert!(!server.cmd::<bool>(&["EXISTS", "l"]).unwrap());
     };
-    election.run_with_shutdown(sleep(STEP), body).await.unwrap();
-    assert!(server.calls("pexpire").unwrap() > 2, "the body has not run");
+    election
+        .run_with_shutdown(sleep(BLOCK_TIME), body)
+        .await
+        .unwrap();
+    assert!(server.calls("pexpire").unwrap() > 2, "the body never ran");
 }

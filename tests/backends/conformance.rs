@@ -1,4 +1,4 @@
-//! The conformance suite of `redlock-testkit`.
+//! Runs the `redlock-testkit` conformance suite against a real server for each backend.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -16,59 +16,59 @@ use redlocks_tests::{
 
 use crate::support::open;
 
-// The databases of one Redis server share its identity and its channels. So `tests/redis/conformance`
-// starts a server for each rule, and does that for each kind of connection.
+// Databases on one Redis server share its identity and pub/sub channels, so they can't isolate the
+// rules. Instead, `tests/redis/conformance` starts a server per rule and connection type.
 on_each_backend!(#[ignore = "slow"] sync all_rules_hold, except: redis);
 #[tokio::main(worker_threads = 2)]
 async fn all_rules_hold(kind: BackendKind) {
-    let store = Arc::new(kind.start());
+    let backend = Arc::new(kind.start());
     assert_all_rules(
-        |name| OnStore::new(kind, &store, name),
+        |name| OnBackend::new(kind, &backend, name),
         &skipped_rules(kind),
     )
     .await;
 }
 
-/// The rules that do not apply to a store.
+/// Returns the rules that don't apply to a backend.
 fn skipped_rules(kind: BackendKind) -> Vec<&'static str> {
-    // Each lock has an expiry, and survives a restart. The server keeps no scripts.
-    let everywhere = [
+    // On these backends, locks always expire and survive restarts, and there is no script cache.
+    let common = [
         "extend_never_adds_expiry",
         "quarantine",
         "flushed_scripts_are_reloaded",
     ];
-    let own: &[_] = match kind {
+    let specific: &[_] = match kind {
         BackendKind::Redis => unreachable!("Redis has its own suite"),
-        // The table contains only locks, and does not count subscribers.
+        // The table contains only locks and doesn't count subscribers.
         BackendKind::Postgres => &[
             "unrelated_data",
             "dropping_stream_unsubscribes",
             "cancelled_subscribe_leaves_no_subscription",
         ],
         BackendKind::MySql => &["notifications"],
-        // `tests/kubernetes` searches errors for the token of the account.
+        // `tests/kubernetes` checks that errors don't leak the service account token.
         BackendKind::Kubernetes => &["notifications", "credentials_are_redacted"],
     };
-    [&everywhere, own].concat()
+    [&common, specific].concat()
 }
 
-/// A store of its own on the server, and a proxy with which a rule can fail without disturbing the
-/// others.
-struct OnStore {
+/// One rule's private store on a shared server, with its own proxy so that its faults don't affect
+/// other rules.
+struct OnBackend {
     name: String,
     proxy: Proxy,
-    store: Arc<Backend>,
+    backend: Arc<Backend>,
     kind: BackendKind,
     other: OnceLock<Backend>,
 }
 
-impl OnStore {
-    fn new(kind: BackendKind, store: &Arc<Backend>, name: String) -> Self {
-        let url = store.server().add_store(&name).unwrap();
+impl OnBackend {
+    fn new(kind: BackendKind, backend: &Arc<Backend>, name: String) -> Self {
+        let url = backend.server().add_store(&name).unwrap();
         Self {
             name,
-            proxy: store.proxy_for(&url),
-            store: Arc::clone(store),
+            proxy: backend.proxy_for(&url),
+            backend: Arc::clone(backend),
             kind,
             other: OnceLock::new(),
         }
@@ -76,7 +76,7 @@ impl OnStore {
 }
 
 #[async_trait]
-impl Subject for OnStore {
+impl Subject for OnBackend {
     async fn open(&self) -> Arc<dyn LockNode> {
         open(&self.proxy.url())
     }
@@ -100,12 +100,12 @@ impl Subject for OnStore {
     }
 
     async fn put_unrelated_data(&self, resource: &Resource) -> Result<(), Unsupported> {
-        let server = self.store.server();
+        let server = self.backend.server();
         if_supported(server.put_unrelated_data(&self.name, resource.as_str()))
     }
 
     async fn read_unrelated_data(&self, resource: &Resource) -> Result<Vec<u8>, Unsupported> {
-        let server = self.store.server();
+        let server = self.backend.server();
         if_supported(server.read_unrelated_data(&self.name, resource.as_str()))
             .map(String::into_bytes)
     }

@@ -1,17 +1,17 @@
-//! The tests that run on a real server of each store.
+//! Verifies the behavior required of every backend, against real servers.
 //!
-//! | module | subject |
+//! | Module | Covers |
 //! |---|---|
-//! | `conformance`, `outages` | the two suites, and a history under crashes |
-//! | `recipes` | whole locks, their order, and the tools that are built from them |
-//! | `quorums` | a store beside Redis, and one that is listed twice |
-//! | `stalls` | a server that stalls or restarts, with default settings |
-//! | `blocked_runtime` | a program that computes without `.await` |
-//! | `process_exit` | a program that ends while it holds a lock |
+//! | `conformance`, `outages` | The shared suites, and mutual exclusion under crashes |
+//! | `recipes` | End-to-end locking, FIFO fairness and the recipes |
+//! | `quorums` | Mixed-backend quorums and duplicate servers |
+//! | `stalls` | Server stalls and restarts, with default settings |
+//! | `blocked_runtime` | Holders that never yield to the runtime |
+//! | `process_exit` | Processes that exit while holding a lock |
 //!
-//! The search for secrets in `tests/logging` and some tests of the command run on each store too.
+//! The secret leak checks in `tests/logging` and some CLI tests also run on every backend.
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod blocked_runtime;
 mod conformance;

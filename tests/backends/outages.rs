@@ -1,4 +1,5 @@
-//! The outages of `redlocks_tests::outages`, and a history of locks while the server fails.
+//! Runs the `redlocks_tests::outages` suite against a real server for each backend, and checks a
+//! lock history recorded while the server fails.
 
 use std::{cell::Cell, sync::Arc};
 
@@ -17,7 +18,7 @@ use tokio::{select, time::sleep};
 
 use crate::support::{MS, builder, default_node, wait_until};
 
-async fn survives(kind: BackendKind, outage: Outage) {
+async fn assert_survives(kind: BackendKind, outage: Outage) {
     match run_on(kind, outage, async |url: String| Ok(default_node(&url))).await {
         Ok(report) => println!("{report}"),
         Err(error) => panic!("{outage:?}: {error}"),
@@ -29,12 +30,12 @@ macro_rules! outages {
         $(
             on_each_backend!(#[ignore = "slow"] $name $(, except: $($except),+)?);
             async fn $name(kind: BackendKind) {
-                survives(kind, Outage::$outage).await;
+                assert_survives(kind, Outage::$outage).await;
             }
         )*
 
         #[test]
-        fn every_outage_has_its_test() {
+        fn every_outage_has_a_test() {
             assert_eq!([$(Outage::$outage),*], Outage::ALL);
         }
     };
@@ -45,29 +46,29 @@ outages! {
     killed: Killed;
     hung: Hung;
     refused: Refused;
-    cut_in_the_middle_of_a_reply: CutInReply;
+    disconnect_mid_reply: CutMidReply;
     lost_replies: LostReplies;
     lost_requests: LostRequests;
-    // An API server abandons a request as soon as its client has closed the connection.
-    a_request_that_arrives_late: LateRequest, except: kubernetes;
-    a_wrong_password_made_right: WrongPassword;
-    // All API servers are equal, and hide the failovers of etcd.
-    a_replica_promoted: Replica, except: kubernetes;
+    // An API server abandons a request as soon as the client disconnects.
+    late_request: LateRequest, except: kubernetes;
+    wrong_password_corrected: WrongPassword;
+    // API servers are interchangeable and hide etcd failovers from clients.
+    replica_promoted: Replica, except: kubernetes;
     failover: Failover, except: kubernetes;
-    distant: Distant;
+    high_latency: HighLatency;
     closed_while_idle: ClosedWhileIdle;
     dead_connection: DeadConnection;
     dead_connection_while_reading: DeadConnectionWhileReading;
-    // These two are about the commands of Redis.
+    // These two involve Redis-specific commands.
     rejected_subscriptions: RejectedSubscriptions, except: postgres, mysql, kubernetes;
     rejected_queries: RejectedQueries, except: postgres, mysql, kubernetes;
 }
 
 on_each_backend!(
     #[ignore = "slow"]
-    locks_exclude_each_other_while_the_server_freezes_and_crashes
+    mutual_exclusion_holds_while_server_freezes_and_crashes
 );
-async fn locks_exclude_each_other_while_the_server_freezes_and_crashes(kind: BackendKind) {
+async fn mutual_exclusion_holds_while_server_freezes_and_crashes(kind: BackendKind) {
     let server = kind.start_for_faults();
     let proxy = server.proxy_for(&server.url());
     let resource = || Resource::new("r").unwrap();
@@ -81,7 +82,7 @@ async fn locks_exclude_each_other_while_the_server_freezes_and_crashes(kind: Bac
         let redlock = builder.node(default_node(&proxy.url())).build().unwrap();
         loop {
             let requested = clock.now();
-            // Without a queue, the clients often race for the lock.
+            // `try_acquire` doesn't queue, so the clients often race for the lock.
             let Ok(Some(guard)) = redlock.lock("r").fenced().try_acquire().await else {
                 sleep(5 * MS).await;
                 continue;
@@ -103,22 +104,22 @@ async fn locks_exclude_each_other_while_the_server_freezes_and_crashes(kind: Bac
         }
     };
     let progress = async || {
-        let wanted = counter.get() + 10;
+        let target = counter.get() + 10;
         wait_until("the clients make progress", async || {
-            counter.get() >= wanted
+            counter.get() >= target
         })
         .await;
     };
     let faults = async {
         for _ in 0..2 {
             progress().await;
-            server.stop();
+            server.suspend();
             sleep(ttl + ttl / 4).await;
             server.resume();
             progress().await;
             server.restart();
             progress().await;
-            // These requests arrive after other clients have held the lock.
+            // Delay in-flight requests until other clients have held the lock.
             proxy.freeze();
             sleep(20 * MS).await;
             proxy.strand();

@@ -1,4 +1,5 @@
-//! A program that ends while it holds a lock.
+//! Verifies what happens to a held lock when its process exits, against a real server for each
+//! backend.
 
 use std::process::Command;
 
@@ -8,14 +9,15 @@ use crate::support::redlock;
 
 on_each_backend!(
     #[ignore = "slow"]
-    a_lock_is_released_when_main_returns
+    lock_is_released_when_main_returns
 );
-/// An exiting program waits at most a second for the release, which a busy machine can exceed.
-async fn a_lock_is_released_when_main_returns(kind: BackendKind) {
-    let store = kind.start();
-    let observer = redlock(&store.url());
+/// An exiting process waits at most a second for the release, which may not be enough on a loaded
+/// machine.
+async fn lock_is_released_when_main_returns(kind: BackendKind) {
+    let backend = kind.start();
+    let observer = redlock(&backend.url());
     observer.lock("first").await.unwrap().release().await;
-    for (how, is_left) in [
+    for (mode, stays_locked) in [
         ("return", false),
         ("one-thread", false),
         ("error", false),
@@ -24,9 +26,13 @@ async fn a_lock_is_released_when_main_returns(kind: BackendKind) {
         // `process::exit` runs no destructors.
         ("exit", true),
     ] {
-        let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-        let output = program.arg(how).arg(store.url()).output().unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
+        let output = command.arg(mode).arg(backend.url()).output().unwrap();
         assert_eq!(output.stdout, b"locked\n", "{output:?}");
-        assert_eq!(observer.is_locked("job").await.unwrap(), is_left, "{how}");
+        assert_eq!(
+            observer.is_locked("job").await.unwrap(),
+            stays_locked,
+            "{mode}"
+        );
     }
 }

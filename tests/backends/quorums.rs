@@ -1,4 +1,4 @@
-//! Several nodes, of which one is the store of the test.
+//! Verifies mixed-backend quorums and duplicate server detection against real servers.
 
 use redlocks::{Error, Fence, redis_rs::RedisNode};
 use redlocks_tests::{
@@ -11,28 +11,28 @@ use tokio::join;
 
 use crate::support::{HOUR, builder, open, wait_until};
 
-on_each_backend!(the_store_and_two_redis_servers_survive_the_loss_of_any_one);
-async fn the_store_and_two_redis_servers_survive_the_loss_of_any_one(kind: BackendKind) {
+on_each_backend!(mixed_quorum_survives_loss_of_any_one_server);
+async fn mixed_quorum_survives_loss_of_any_one_server(kind: BackendKind) {
     let mut redis = Servers::with(2, &Options::new().persistent()).unwrap();
-    let store = kind.start_for_faults();
+    let backend = kind.start_for_faults();
     let redis_urls = redis.urls();
-    let store_url = store.url();
+    let backend_url = backend.url();
     let client = || {
         let on_redis = |url: &String| with_test_timeouts(RedisNode::open(url).unwrap());
         let builder = builder().nodes(redis_urls.iter().map(on_redis));
-        builder.node(open(&store_url)).build().unwrap()
+        builder.node(open(&backend_url)).build().unwrap()
     };
     let mut last = Fence::default();
     for lost in 0..3 {
         let [here, there] = [client(), client()];
         let guard = here.lock("r").fenced().await.unwrap();
         assert!(guard.fence() > last);
-        // The lock is granted before the slowest server has answered.
+        // The lock is acquired before the slowest server responds.
         let is_everywhere = async || guard.extend(HOUR).await.is_ok() && guard.spare_nodes() == 1;
         wait_until("all servers have the lock", is_everywhere).await;
         match redis.get_mut(lost) {
             Some(server) => server.kill(),
-            None => store.kill(),
+            None => backend.kill(),
         }
 
         guard.extend(HOUR).await.unwrap();
@@ -47,18 +47,18 @@ async fn the_store_and_two_redis_servers_survive_the_loss_of_any_one(kind: Backe
 
         match redis.get_mut(lost) {
             Some(server) => server.restart().unwrap(),
-            None => store.restart(),
+            None => backend.restart(),
         }
-        // The server has missed the release.
+        // Clear the stale lock, since the server was down during the release.
         assert!(client().reset("r").await.unwrap().is_complete());
     }
 }
 
-on_each_backend!(a_store_that_is_listed_twice_is_rejected);
-async fn a_store_that_is_listed_twice_is_rejected(kind: BackendKind) {
+on_each_backend!(duplicate_server_is_rejected);
+async fn duplicate_server_is_rejected(kind: BackendKind) {
     let server = kind.start();
     let proxy = server.proxy_for(&server.url());
-    // In the first round, a store may have no table and no identity yet.
+    // In the first round, the backend may not have a table or an identity yet.
     for name in ["first", "second"] {
         let nodes = [open(&server.url()), open(&proxy.url())];
         let redlock = builder().nodes(nodes).build().unwrap();

@@ -1,4 +1,4 @@
-//! Whole locks, and the tools that are built from them.
+//! Verifies locks and the recipes built on them end to end, against a real server for each backend.
 
 use std::{cell::Cell, future::pending, sync::Mutex};
 
@@ -15,7 +15,7 @@ use tokio::{runtime::Runtime, select, sync::mpsc, time::timeout};
 
 use crate::support::{HOUR, LONG, MS, builder, open, redlock, wait_until};
 
-/// A server, and clients with their own connections.
+/// Starts a server and creates clients that each have their own connections.
 fn start<const CLIENTS: usize>(kind: BackendKind) -> (Backend, [Redlock; CLIENTS]) {
     let server = kind.start();
     let clients = [(); CLIENTS].map(|()| redlock(&server.url()));
@@ -27,15 +27,15 @@ async fn wait_for_waiters(redlock: &Redlock, name: &str, count: usize) {
     wait_until("the waiters are in the queue", have_joined).await;
 }
 
-/// The length of the queue with one waiter behind a single holder. That waiter joins it only if it
-/// can be notified.
-fn queued(store: &Backend) -> usize {
-    let info = open(&store.url()).info();
+/// Returns the expected queue length with one holder and one waiter. A lone waiter only joins the
+/// queue if the backend supports notifications.
+fn expected_queue_len(backend: &Backend) -> usize {
+    let info = open(&backend.url()).info();
     usize::from(info.supports(Capability::Notifications))
 }
 
-on_each_backend!(a_lock_that_is_not_renewed_passes_to_a_waiter);
-async fn a_lock_that_is_not_renewed_passes_to_a_waiter(kind: BackendKind) {
+on_each_backend!(expired_lock_passes_to_waiter);
+async fn expired_lock_passes_to_waiter(kind: BackendKind) {
     let (server, [second]) = start(kind);
     let first = redlocks::open(server.url()).unwrap();
     let lock = first.lock("r").ttl(2_000 * MS).renewal(Renewal::off());
@@ -45,9 +45,9 @@ async fn a_lock_that_is_not_renewed_passes_to_a_waiter(kind: BackendKind) {
     assert!(old.fence() < new.fence());
 }
 
-// Waiters that poll get their turns, but in no fixed order.
-on_each_backend!(waiters_get_the_lock_in_the_order_in_which_they_joined, except: mysql, kubernetes);
-async fn waiters_get_the_lock_in_the_order_in_which_they_joined(kind: BackendKind) {
+// Polling waiters are served eventually, but in no particular order.
+on_each_backend!(waiters_acquire_in_fifo_order, except: mysql, kubernetes);
+async fn waiters_acquire_in_fifo_order(kind: BackendKind) {
     let (server, [holder]) = start(kind);
     let proxy = server.proxy_for(&server.url());
     proxy.set(Direction::Replies, Flow::Delay(LONG_ROUND_TRIP));
@@ -76,27 +76,27 @@ async fn waiters_get_the_lock_in_the_order_in_which_they_joined(kind: BackendKin
     assert!(is_in_order, "{fences:?}");
 }
 
-on_each_backend!(several_resources_in_any_order_do_not_deadlock);
-async fn several_resources_in_any_order_do_not_deadlock(kind: BackendKind) {
-    let (store, clients) = start::<3>(kind);
+on_each_backend!(overlapping_multi_locks_do_not_deadlock);
+async fn overlapping_multi_locks_do_not_deadlock(kind: BackendKind) {
+    let (backend, clients) = start::<3>(kind);
     let held = Mutex::new(Vec::new());
     let client = async |(redlock, names): (&Redlock, [&'static str; 2])| {
         for _ in 0..5 {
             let guard = redlock.lock_all(names).await.unwrap();
             held.lock().unwrap().extend(names);
             tokio::time::sleep(5 * MS).await;
-            // Any two of the sets have a common resource.
+            // Every pair of sets overlaps, so only one can be held at a time.
             assert_eq!(std::mem::take(&mut *held.lock().unwrap()), names);
             assert!(guard.release().await.is_released());
         }
     };
     let sets = [["a", "b"], ["b", "c"], ["c", "a"]];
     join_all(clients.iter().zip(sets).map(client)).await;
-    assert_eq!(store.server().deadlocks(), 0);
+    assert_eq!(backend.server().deadlocks(), 0);
 }
 
-on_each_backend!(a_semaphore_has_no_surplus_holders);
-async fn a_semaphore_has_no_surplus_holders(kind: BackendKind) {
+on_each_backend!(semaphore_enforces_permit_limit);
+async fn semaphore_enforces_permit_limit(kind: BackendKind) {
     let (_server, clients) = start::<2>(kind);
     let [here, there] = clients.map(|client| client.semaphore("s", 3));
     let _two = here.acquire_many(2).await.unwrap();
@@ -107,8 +107,8 @@ async fn a_semaphore_has_no_surplus_holders(kind: BackendKind) {
     assert!(there.try_acquire().await.unwrap().is_none());
 }
 
-on_each_backend!(readers_share_a_lock_and_a_writer_does_not);
-async fn readers_share_a_lock_and_a_writer_does_not(kind: BackendKind) {
+on_each_backend!(rw_lock_is_shared_by_readers_and_exclusive_for_writer);
+async fn rw_lock_is_shared_by_readers_and_exclusive_for_writer(kind: BackendKind) {
     let (_server, clients) = start::<2>(kind);
     let [here, there] = clients.map(|client| client.rw_lock("r"));
     let readers = (here.read().await.unwrap(), there.read().await.unwrap());
@@ -118,8 +118,8 @@ async fn readers_share_a_lock_and_a_writer_does_not(kind: BackendKind) {
     assert!(there.try_read().await.unwrap().is_none());
 }
 
-on_each_backend!(a_reentrant_lock_is_held_until_its_last_guard_is_released);
-async fn a_reentrant_lock_is_held_until_its_last_guard_is_released(kind: BackendKind) {
+on_each_backend!(reentrant_lock_is_held_until_last_guard_is_released);
+async fn reentrant_lock_is_held_until_last_guard_is_released(kind: BackendKind) {
     let (_server, clients) = start::<2>(kind);
     let [here, there] = clients.map(|client| client.lock("r").reentrant());
     let outer = here.acquire().await.unwrap();
@@ -130,8 +130,8 @@ async fn a_reentrant_lock_is_held_until_its_last_guard_is_released(kind: Backend
     assert!(there.try_acquire().await.unwrap().is_some());
 }
 
-on_each_backend!(a_cached_value_is_computed_by_one_of_three_hosts);
-async fn a_cached_value_is_computed_by_one_of_three_hosts(kind: BackendKind) {
+on_each_backend!(cached_value_is_computed_once_across_hosts);
+async fn cached_value_is_computed_once_across_hosts(kind: BackendKind) {
     let (_server, hosts) = start::<3>(kind);
     let cache = MemoryCache::on_tokio();
     let computed = Cell::new(0);
@@ -148,8 +148,8 @@ async fn a_cached_value_is_computed_by_one_of_three_hosts(kind: BackendKind) {
     assert_eq!(computed.get(), 1);
 }
 
-on_each_backend!(a_scheduled_job_runs_once_on_three_hosts);
-async fn a_scheduled_job_runs_once_on_three_hosts(kind: BackendKind) {
+on_each_backend!(scheduled_job_runs_once_across_hosts);
+async fn scheduled_job_runs_once_across_hosts(kind: BackendKind) {
     let (_server, hosts) = start::<3>(kind);
     for tick in 0..3 {
         let run = async |host: &Redlock| {
@@ -162,8 +162,8 @@ async fn a_scheduled_job_runs_once_on_three_hosts(kind: BackendKind) {
     }
 }
 
-on_each_backend!(another_candidate_follows_a_leader_that_stops);
-async fn another_candidate_follows_a_leader_that_stops(kind: BackendKind) {
+on_each_backend!(candidate_takes_over_from_cancelled_leader);
+async fn candidate_takes_over_from_cancelled_leader(kind: BackendKind) {
     let (server, [observer, a, b]) = start(kind);
     let (terms, mut started) = mpsc::unbounded_channel();
     let candidate = |redlock: Redlock, name: &'static str| {
@@ -181,7 +181,7 @@ async fn another_candidate_follows_a_leader_that_stops(kind: BackendKind) {
     };
     let mut first = Box::pin(candidate(a, "a"));
     let (_, first_fence) = select! {
-        ended = &mut first => panic!("{ended:?}"),
+        result = &mut first => panic!("{result:?}"),
         term = timeout(LONG, started.recv()) => term.unwrap().unwrap(),
     };
     let election = observer.leader("l");
@@ -189,7 +189,7 @@ async fn another_candidate_follows_a_leader_that_stops(kind: BackendKind) {
     assert_eq!(changes.next().await.unwrap().unwrap().name(), Some("a"));
 
     let takeover = async {
-        wait_for_waiters(&observer, "l", queued(&server)).await;
+        wait_for_waiters(&observer, "l", expected_queue_len(&server)).await;
         assert!(started.is_empty());
         drop(first);
         let (name, fence) = started.recv().await.unwrap();
@@ -202,18 +202,18 @@ async fn another_candidate_follows_a_leader_that_stops(kind: BackendKind) {
         {}
     };
     select! {
-        ended = candidate(b, "b") => panic!("{ended:?}"),
+        result = candidate(b, "b") => panic!("{result:?}"),
         done = timeout(LONG, takeover) => done.unwrap(),
     }
 }
 
-on_each_backend!(a_handle_leads_after_another_one_has_resigned);
-async fn a_handle_leads_after_another_one_has_resigned(kind: BackendKind) {
+on_each_backend!(spawned_candidate_takes_over_after_leader_resigns);
+async fn spawned_candidate_takes_over_after_leader_resigns(kind: BackendKind) {
     let (server, [a, b]) = start(kind);
     let first = a.leader("l").spawn();
     let old = timeout(LONG, first.elected()).await.unwrap().unwrap();
     let second = b.leader("l").spawn();
-    wait_for_waiters(&a, "l", queued(&server)).await;
+    wait_for_waiters(&a, "l", expected_queue_len(&server)).await;
     assert!(second.term().is_none());
     first.resign().await;
     let new = timeout(LONG, second.elected()).await.unwrap().unwrap();
@@ -222,13 +222,13 @@ async fn a_handle_leads_after_another_one_has_resigned(kind: BackendKind) {
     assert!(!a.is_locked("l").await.unwrap());
 }
 
-on_each_backend!(an_administrator_lists_and_resets_locks);
-async fn an_administrator_lists_and_resets_locks(kind: BackendKind) {
+on_each_backend!(admin_lists_and_resets_locks);
+async fn admin_lists_and_resets_locks(kind: BackendKind) {
     let (server, [admin, holder, waiter]) = start(kind);
     let stuck = holder.lock("job:1").owner("host-1").await.unwrap();
     let _other = holder.lock("other").await.unwrap();
     let next = tokio::spawn(waiter.lock("job:1").into_future());
-    wait_for_waiters(&admin, "job:1", queued(&server)).await;
+    wait_for_waiters(&admin, "job:1", expected_queue_len(&server)).await;
 
     let listed: Vec<_> = admin.list("job:").unwrap().try_collect().await.unwrap();
     let [lock] = &listed[..] else {
@@ -237,7 +237,7 @@ async fn an_administrator_lists_and_resets_locks(kind: BackendKind) {
     assert_eq!(lock.resource().as_str(), "job:1");
     assert_eq!(
         (lock.owner(), lock.waiting()),
-        (Some("host-1"), queued(&server))
+        (Some("host-1"), expected_queue_len(&server))
     );
 
     assert_eq!(admin.reset("job:1").await.unwrap().removed(), 1);
@@ -247,8 +247,8 @@ async fn an_administrator_lists_and_resets_locks(kind: BackendKind) {
     assert!(admin.is_locked("other").await.unwrap());
 }
 
-on_each_backend!(sync blocking_code_uses_locks);
-fn blocking_code_uses_locks(kind: BackendKind) {
+on_each_backend!(sync blocking_api_acquires_and_releases);
+fn blocking_api_acquires_and_releases(kind: BackendKind) {
     let server = kind.start();
     let client = || redlocks::blocking::Redlock::new(builder().node(open(&server.url()))).unwrap();
     let here = client();
@@ -260,8 +260,8 @@ fn blocking_code_uses_locks(kind: BackendKind) {
     assert!(there.flush(LONG).unwrap());
 }
 
-on_each_backend!(sync a_node_reconnects_on_a_new_runtime);
-fn a_node_reconnects_on_a_new_runtime(kind: BackendKind) {
+on_each_backend!(sync node_reconnects_on_new_runtime);
+fn node_reconnects_on_new_runtime(kind: BackendKind) {
     let (_server, [redlock]) = start(kind);
     let acquire = async { redlock.lock("r").await.unwrap().into_lease() };
     let lease = Runtime::new().unwrap().block_on(acquire);

@@ -1,4 +1,5 @@
-//! The only server stalls or restarts. The clients have default settings.
+//! Verifies how clients with default settings handle stalls, restarts and overrunning jobs, against
+//! a single real server for each backend.
 
 use futures::future::join_all;
 use redlocks::{Error, Redlock, Renewal};
@@ -16,18 +17,18 @@ use crate::support::{HOUR, LONG, MS};
 
 on_each_backend!(
     #[ignore = "slow"]
-    one_of_three_tries_succeeds_after_a_stall
+    concurrent_try_acquires_have_one_winner_after_stall
 );
-async fn one_of_three_tries_succeeds_after_a_stall(kind: BackendKind) {
-    let store = kind.start_for_faults();
-    let hosts = hosts(&store).await;
+async fn concurrent_try_acquires_have_one_winner_after_stall(kind: BackendKind) {
+    let backend = kind.start_for_faults();
+    let hosts = hosts(&backend).await;
     for stall in [300 * MS, 1_200 * MS] {
         let try_lock =
             async |host: &Redlock| host.lock(format!("{stall:?}")).try_acquire().await.unwrap();
-        store.stop();
+        backend.suspend();
         let (guards, ()) = join!(join_all(hosts.iter().map(try_lock)), async {
             sleep(stall).await;
-            store.resume();
+            backend.resume();
         });
         assert_eq!(guards.iter().flatten().count(), 1);
     }
@@ -35,16 +36,16 @@ async fn one_of_three_tries_succeeds_after_a_stall(kind: BackendKind) {
 
 on_each_backend!(
     #[ignore = "slow"]
-    a_job_runs_once_if_the_server_stalls_as_it_ends
+    job_runs_once_if_server_stalls_as_it_completes
 );
-async fn a_job_runs_once_if_the_server_stalls_as_it_ends(kind: BackendKind) {
-    let store = kind.start_for_faults();
-    let hosts = hosts(&store).await;
+async fn job_runs_once_if_server_stalls_as_it_completes(kind: BackendKind) {
+    let backend = kind.start_for_faults();
+    let hosts = hosts(&backend).await;
     for stall in [300 * MS, 2_500 * MS] {
-        let ended = Notify::new();
+        let completed = Notify::new();
         let job = async |_| {
-            store.stop();
-            ended.notify_one();
+            backend.suspend();
+            completed.notify_one();
         };
         let run = async |host: &Redlock| {
             host.once("job", stall.as_millis(), HOUR)
@@ -54,9 +55,9 @@ async fn a_job_runs_once_if_the_server_stalls_as_it_ends(kind: BackendKind) {
         };
         let resume = async {
             loop {
-                ended.notified().await;
+                completed.notified().await;
                 sleep(stall).await;
-                store.resume();
+                backend.resume();
             }
         };
         let runs = select! {
@@ -69,12 +70,12 @@ async fn a_job_runs_once_if_the_server_stalls_as_it_ends(kind: BackendKind) {
 
 on_each_backend!(
     #[ignore = "slow"]
-    jobs_and_calls_with_a_timeout_wait_through_a_restart
+    jobs_and_calls_with_timeout_wait_out_restart
 );
-async fn jobs_and_calls_with_a_timeout_wait_through_a_restart(kind: BackendKind) {
-    let store = kind.start_for_faults();
-    let hosts = hosts(&store).await;
-    store.kill();
+async fn jobs_and_calls_with_timeout_wait_out_restart(kind: BackendKind) {
+    let backend = kind.start_for_faults();
+    let hosts = hosts(&backend).await;
+    backend.kill();
     let run = async |host: &Redlock| {
         host.once_per_tick("job", HOUR)
             .run(async |_| ())
@@ -84,7 +85,7 @@ async fn jobs_and_calls_with_a_timeout_wait_through_a_restart(kind: BackendKind)
     let lock = hosts[0].lock("r").timeout(LONG).into_future();
     let (runs, guard, ()) = join!(join_all(hosts.iter().map(run)), lock, async {
         sleep(10_000 * MS).await;
-        store.restart();
+        backend.restart();
     });
     assert_eq!(runs.iter().flatten().count(), 1);
     assert!(guard.unwrap().is_valid());
@@ -92,11 +93,11 @@ async fn jobs_and_calls_with_a_timeout_wait_through_a_restart(kind: BackendKind)
 
 on_each_backend!(
     #[ignore = "slow"]
-    a_restart_neither_stops_nor_repeats_a_job
+    restart_neither_cancels_nor_reruns_job
 );
-async fn a_restart_neither_stops_nor_repeats_a_job(kind: BackendKind) {
-    let store = kind.start_for_faults();
-    let hosts = hosts(&store).await;
+async fn restart_neither_cancels_nor_reruns_job(kind: BackendKind) {
+    let backend = kind.start_for_faults();
+    let hosts = hosts(&backend).await;
     let starts = watch::Sender::new(0);
     let phase = watch::Sender::new("before");
     let run = async |(host, last_phase): (&Redlock, &str)| {
@@ -119,10 +120,10 @@ async fn a_restart_neither_stops_nor_repeats_a_job(kind: BackendKind) {
             .wait_for(|starts| *starts == 2)
             .await
             .unwrap();
-        store.kill();
+        backend.kill();
         phase.send_replace("during");
         sleep(11_000 * MS).await;
-        store.restart();
+        backend.restart();
         phase.send_replace("after");
     });
     assert_eq!((*starts.borrow(), runs.iter().flatten().count()), (2, 2));
@@ -130,12 +131,12 @@ async fn a_restart_neither_stops_nor_repeats_a_job(kind: BackendKind) {
 
 on_each_backend!(
     #[ignore = "slow"]
-    a_job_whose_last_step_outlasts_its_lock_is_not_repeated
+    job_that_completes_after_lock_expiry_is_marked_done
 );
-async fn a_job_whose_last_step_outlasts_its_lock_is_not_repeated(kind: BackendKind) {
+async fn job_that_completes_after_lock_expiry_is_marked_done(kind: BackendKind) {
     let ttl = 2_000 * MS;
-    let store = kind.start();
-    let [first, second, _] = hosts(&store).await;
+    let backend = kind.start();
+    let [first, second, _] = hosts(&backend).await;
     let job = first
         .once("job", 1, HOUR)
         .configure_lock(|lock| lock.ttl(ttl).renewal(Renewal::off()));
@@ -146,11 +147,11 @@ async fn a_job_whose_last_step_outlasts_its_lock_is_not_repeated(kind: BackendKi
 
 on_each_backend!(
     #[ignore = "slow"]
-    a_start_behind_a_job_that_overruns_times_out_and_names_the_holder
+    job_waiting_for_overrunning_holder_times_out_and_names_it
 );
-async fn a_start_behind_a_job_that_overruns_times_out_and_names_the_holder(kind: BackendKind) {
-    let store = kind.start();
-    let [first, second, _] = hosts(&store).await;
+async fn job_waiting_for_overrunning_holder_times_out_and_names_it(kind: BackendKind) {
+    let backend = kind.start();
+    let [first, second, _] = hosts(&backend).await;
     let _overrun = first.lock("job").ttl(LONG).owner("web-3").await.unwrap();
     let job = second
         .once_per_tick("job", 1_000 * MS)
@@ -163,8 +164,8 @@ async fn a_start_behind_a_job_that_overruns_times_out_and_names_the_holder(kind:
 
 on_each_backend!(run_reports_a_reset_during_a_short_body);
 async fn run_reports_a_reset_during_a_short_body(kind: BackendKind) {
-    let store = kind.start();
-    let [holder, other, _] = hosts(&store).await;
+    let backend = kind.start();
+    let [holder, other, _] = hosts(&backend).await;
     let body = async |_| {
         let _reset = other.reset("r").await?;
         other.lock("r").await
@@ -173,9 +174,9 @@ async fn run_reports_a_reset_during_a_short_body(kind: BackendKind) {
     assert!(matches!(result, Err(Error::Lost { .. })), "{result:?}");
 }
 
-/// Three clients that have already used the server.
-async fn hosts(store: &Backend) -> [Redlock; 3] {
-    let hosts = [(); 3].map(|()| redlocks::open(store.url()).unwrap());
+/// Returns three clients that have already connected and used a lock.
+async fn hosts(backend: &Backend) -> [Redlock; 3] {
+    let hosts = [(); 3].map(|()| redlocks::open(backend.url()).unwrap());
     for host in &hosts {
         host.lock("first").await.unwrap().release().await;
     }

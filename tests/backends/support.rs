@@ -1,4 +1,4 @@
-//! Nodes and clients for the URL of any store.
+//! Helpers for opening nodes and clients from any backend's URL.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use redlocks::{
 use redlocks_tests::adapter::with_test_timeouts;
 pub(crate) use redlocks_tests::timeouts::{HOUR, LONG, MS, builder, wait_until};
 
-/// The node that `redlocks::open` would create.
+/// Returns the node that `redlocks::open` would create.
 pub(crate) fn default_node(url: &str) -> Arc<dyn LockNode> {
     match BackendKind::from_url(url).unwrap() {
         BackendKind::Redis => Arc::new(RedisNode::open(url).unwrap()),
@@ -24,7 +24,7 @@ pub(crate) fn default_node(url: &str) -> Arc<dyn LockNode> {
     }
 }
 
-/// A node with timeouts that are longer than a healthy server takes on a busy machine.
+/// Returns a node with generous timeouts, so that tests pass on a loaded machine.
 pub(crate) fn open(url: &str) -> Arc<dyn LockNode> {
     match BackendKind::from_url(url).unwrap() {
         BackendKind::Redis => Arc::new(with_test_timeouts(RedisNode::open(url).unwrap())),
@@ -33,12 +33,12 @@ pub(crate) fn open(url: &str) -> Arc<dyn LockNode> {
             let config = config.connect_timeout(LONG).response_timeout(LONG);
             Arc::new(PostgresNode::new(config).unwrap())
         }
-        // The time limits of a node on records are fixed.
+        // A `RecordNode`'s timeouts aren't configurable.
         _ => default_node(url),
     }
 }
 
-/// A client with its own connections, as another process would have.
+/// Returns a client with its own connections, standing in for a separate process.
 pub(crate) fn redlock(url: &str) -> Redlock {
     builder().node(open(url)).build().unwrap()
 }

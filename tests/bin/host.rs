@@ -1,5 +1,5 @@
-//! One host of several. It takes part in an election, shares a semaphore, or runs a job unless
-//! another host has run it. It prints when it is at work.
+//! A helper process that simulates one host in a fleet. It campaigns for leadership, competes for
+//! semaphore permits or runs a one-time job, and reports its activity on stdout.
 
 use std::{
     env,
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = env::args().skip(1).collect();
-    let [what, argument, urls @ ..] = &arguments[..] else {
+    let [mode, argument, urls @ ..] = &arguments[..] else {
         return Err("usage: host job|long-job NAME URL…, or host leader|short-leader|permits MILLISECONDS URL…".into());
     };
     let mut nodes = Vec::new();
@@ -29,7 +29,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     let redlock = Redlock::builder().nodes(nodes).build()?;
     let millis = || argument.parse().map(Duration::from_millis);
-    match &**what {
+    match &**mode {
         "leader" => lead(&redlock, millis()?, usize::MAX).await,
         "short-leader" => lead(&redlock, millis()?, 10).await,
         "permits" => hold_permits(&redlock, millis()?).await,
@@ -39,15 +39,15 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 }
 
-/// Runs 8 tasks until the input ends. Each prints its number, and from when to when it had a
+/// Runs 8 tasks until stdin closes. Each prints its index and the intervals in which it held a
 /// permit.
 async fn hold_permits(redlock: &Redlock, average: Duration) -> Result<(), Box<dyn Error>> {
     let input = thread::spawn(|| io::stdin().lines().count());
     let semaphore = redlock
         .semaphore("render", 5)
         .configure_lock(|lock| lock.ttl(LONG));
-    let task = async |number: u32| loop {
-        // An error is an outage, and part of the wait.
+    let task = async |index: u32| loop {
+        // Errors indicate an outage, which counts as time spent waiting.
         let Ok(permit) = semaphore
             .acquire()
             .await
@@ -56,12 +56,12 @@ async fn hold_permits(redlock: &Redlock, average: Duration) -> Result<(), Box<dy
             sleep(Duration::from_millis(10)).await;
             continue;
         };
-        let from = micros();
-        // With equal times, all permits would change hands together.
+        let from = unix_micros();
+        // Vary the hold time so that the permits don't all change hands together.
         sleep(average * (50 + (from % 101) as u32) / 100).await;
-        let to = micros();
+        let to = unix_micros();
         if permit.is_valid() {
-            println!("{number} {from} {to}");
+            println!("{index} {from} {to}");
         }
         permit.release().await;
         if input.is_finished() {
@@ -73,16 +73,15 @@ async fn hold_permits(redlock: &Redlock, average: Duration) -> Result<(), Box<dy
     Ok(())
 }
 
-/// Prints the fencing token, the start of the term and the time, while this host is the leader.
-/// Steps down after this many records.
+/// Campaigns for leadership. While leading, repeatedly prints the fencing token, the term's start
+/// time and the current time, then steps down after `records` iterations.
 async fn lead(redlock: &Redlock, ttl: Duration, records: usize) -> Result<(), Box<dyn Error>> {
     let report = async |term: Term| {
-        let from = micros();
+        let from = unix_micros();
         for _ in 0..records {
             sleep(Duration::from_millis(5)).await;
-            // Read the clock first: if the term is still valid afterwards, it was valid at this
-            // time.
-            let to = micros();
+            // Read the clock first: if the term is still valid afterward, it was valid at `to`.
+            let to = unix_micros();
             if term.loss_signal().is_valid() {
                 println!("{} {from} {to}", term.fence());
             }
@@ -104,7 +103,7 @@ async fn job(redlock: &Redlock, name: &str, duration: Duration) -> Result<(), Bo
         sleep(duration).await;
         println!("done");
     };
-    // On a busy machine, the short TTL can pass before the lock is renewed.
+    // On a loaded machine, the short TTL can expire before the lock is renewed.
     while let Err(error) = once.run(job).await {
         eprintln!("{error}");
         sleep(JOB_TTL).await;
@@ -112,13 +111,13 @@ async fn job(redlock: &Redlock, name: &str, duration: Duration) -> Result<(), Bo
     Ok(())
 }
 
-fn micros() -> u128 {
+fn unix_micros() -> u128 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()
         .as_micros()
 }
 
-/// Longer than a test takes.
+/// Longer than any test runs.
 const LONG: Duration = Duration::from_secs(600);
 const JOB_TTL: Duration = Duration::from_millis(500);

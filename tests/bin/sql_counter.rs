@@ -1,7 +1,7 @@
-//! Increments a counter in PostgreSQL under a lock, again and again. The arguments are `fenced` or
-//! `unfenced`, and the URL of the server.
+//! A helper process that repeatedly increments a PostgreSQL counter under a lock. It takes a mode
+//! (`fenced` or `unfenced`) and the server URL.
 //!
-//! It prints each step, and waits for a line of input after `locked` and `read`.
+//! It prints each step, and waits for a line on stdin after `locked` and `read`.
 
 use std::{env, error::Error, time::Duration};
 
@@ -29,7 +29,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 }
 
-/// Uses no named statements, because the URL can lead to a pooler.
+/// Increments the counter, avoiding named prepared statements because `url` may point to a pooler.
 async fn increment(
     url: &str,
     fence_sql: Option<&str>,
@@ -51,7 +51,7 @@ async fn increment(
     let row = transaction.query_typed_one("SELECT value FROM counter", &[]);
     let value: i32 = row.await?.try_get(0)?;
     pause_after("read");
-    // The server counts the increments itself, because the answer to a commit can be lost.
+    // Count increments on the server, since the response to a commit can be lost.
     let sql = "UPDATE counter SET value = $1, increments = increments + 1";
     transaction
         .query_typed(sql, &[(&(value + 1), Type::INT4)])
@@ -60,7 +60,8 @@ async fn increment(
     Ok("committed")
 }
 
-/// Renewals go on meanwhile, on the worker thread. The end of the input ends the program.
+/// Prints `step` and waits for a line on stdin, exiting on EOF. The worker thread keeps renewing
+/// the lock in the meantime.
 fn pause_after(step: &str) {
     println!("{step}");
     if !matches!(std::io::stdin().lines().next(), Some(Ok(_))) {

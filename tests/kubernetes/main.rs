@@ -1,12 +1,13 @@
-//! Tests that concern only Kubernetes. Those that run on each store are in `tests/stores`.
+//! Verifies Kubernetes-specific behavior against real and fake API servers. Tests that apply to
+//! every backend are in `tests/backends`.
 //!
-//! | module | subject |
+//! | Module | Covers |
 //! |---|---|
-//! | `defaults` | the default settings during incidents of a control plane, in virtual time |
-//! | `on_kubernetes` | a real API server, with TLS and a service account: `scripts/kubernetes` runs these |
-//! | `responses` | responses that a real server does not send on demand |
+//! | `defaults` | Default settings during control plane incidents, in virtual time |
+//! | `on_kubernetes` | TLS, RBAC and Leases on a real API server (run with `scripts/kubernetes`) |
+//! | `responses` | Responses that a real server can't produce on demand |
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod defaults;
 mod on_kubernetes;

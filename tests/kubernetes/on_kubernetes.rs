@@ -1,4 +1,5 @@
-//! A real API server, with TLS and the files of a service account.
+//! Verifies Lease handling, RBAC errors and outages against a real API server, using TLS and
+//! service account credentials.
 
 use std::fs;
 
@@ -32,7 +33,8 @@ fn lease(server: &Kubernetes, lock: &str) -> Value {
     server.admin().send("GET", &path, "").unwrap()
 }
 
-/// Checks that locking these names fails with this phrase, and without a token of either kind.
+/// Asserts that locking `names` fails with an error that contains `phrase` and leaks neither the
+/// lock token nor the service account token.
 async fn assert_fails(server: &Kubernetes, namespace: &str, names: &[&str], phrase: &str) {
     let redlock = client(server, namespace);
     let error = redlock
@@ -44,14 +46,14 @@ async fn assert_fails(server: &Kubernetes, namespace: &str, names: &[&str], phra
     transcript.debug(&redlock);
     transcript.error(&error);
     transcript.debug(&error.report());
-    transcript.check(&[phrase]);
+    transcript.assert_no_secrets(&[phrase]);
     let token = fs::read_to_string(server.account().join("token")).unwrap_or_default();
     assert!(token.is_empty() || !format!("{error:?} {:?}", error.report()).contains(&token));
 }
 
 #[tokio::test]
 #[ignore = "needs an API server"]
-async fn a_lease_shows_its_lock_and_its_holder() {
+async fn lease_shows_holder_and_book_deployment_is_valid() {
     let server = Kubernetes::shared().unwrap();
     let redlock = client(&server, server.namespace());
     let guard = redlock.lock("scheduler").owner("pod-1").await.unwrap();
@@ -68,9 +70,9 @@ async fn a_lease_shows_its_lock_and_its_holder() {
     assert_eq!(lease(&server, "fenced")["spec"], json!({}));
     assert!(guard.release().await.is_released());
 
-    // The server accepts the book's Deployment, also with the lines for the command.
+    // The server accepts the book's Deployment, with or without the lines that run the CLI.
     let [.., deployment, command] = book_manifests()[..] else {
-        panic!("the book lacks a manifest");
+        panic!("a manifest is missing from the book");
     };
     let path = format!(
         "/apis/apps/v1/namespaces/{}/deployments",
@@ -84,9 +86,9 @@ async fn a_lease_shows_its_lock_and_its_holder() {
 
 #[tokio::test]
 #[ignore = "needs an API server"]
-async fn the_files_of_the_account_are_checked_and_read_again() {
+async fn service_account_files_are_validated_and_reloaded() {
     let server = Kubernetes::shared().unwrap();
-    let [token, authority] = ["token", "ca.crt"].map(|name| server.account().join(name));
+    let [token, ca_file] = ["token", "ca.crt"].map(|name| server.account().join(name));
     let guard = client(&server, server.namespace()).lock("r").await.unwrap();
 
     fs::write(&token, "wrong-secret").unwrap();
@@ -104,7 +106,7 @@ async fn the_files_of_the_account_are_checked_and_read_again() {
     wait_until("the new token is used", is_extended).await;
 
     let other = Options::new().tls().start().unwrap();
-    fs::copy(other.certificate().unwrap(), &authority).unwrap();
+    fs::copy(other.certificate().unwrap(), &ca_file).unwrap();
     assert_fails(
         &server,
         server.namespace(),
@@ -112,13 +114,13 @@ async fn the_files_of_the_account_are_checked_and_read_again() {
         "cannot be used: invalid peer certificate",
     )
     .await;
-    fs::write(&authority, "").unwrap();
+    fs::write(&ca_file, "").unwrap();
     assert_fails(&server, server.namespace(), &["a"], "no certificates found").await;
 }
 
 #[tokio::test]
 #[ignore = "needs an API server"]
-async fn a_missing_permission_is_named_and_a_leader_needs_only_three() {
+async fn missing_rbac_verb_is_named_and_leader_needs_only_three() {
     let server = Kubernetes::shared().unwrap();
     let account = format!("system:serviceaccount:{}:scheduler", server.namespace());
     let missing =
@@ -149,7 +151,7 @@ async fn a_missing_permission_is_named_and_a_leader_needs_only_three() {
 
 #[tokio::test]
 #[ignore = "needs an API server"]
-async fn a_role_without_list_fails_only_the_calls_that_need_it() {
+async fn role_without_list_fails_only_calls_that_need_it() {
     let server = Kubernetes::shared().unwrap();
     server.allow_only(&["get", "create", "update"]).unwrap();
     let redlock = client(&server, server.namespace());
@@ -168,7 +170,7 @@ async fn a_role_without_list_fails_only_the_calls_that_need_it() {
 
 #[tokio::test]
 #[ignore = "needs an API server"]
-async fn an_election_waits_for_a_role_that_comes_late() {
+async fn election_waits_for_rbac_permissions() {
     let server = Kubernetes::shared().unwrap();
     server.allow_only(&["watch"]).unwrap();
     let redlock = client(&server, server.namespace());
@@ -178,19 +180,19 @@ async fn an_election_waits_for_a_role_that_comes_late() {
         server.allow_only(&["get", "create", "update"]).unwrap();
         wait_until("there is a leader", async || election.is_leader()).await;
     };
-    let ended = election.run_with_shutdown(grant, async |term| term.shutdown_requested().await);
-    ended.await.unwrap();
+    let campaign = election.run_with_shutdown(grant, async |term| term.shutdown_requested().await);
+    campaign.await.unwrap();
 }
 
 #[tokio::test]
 #[ignore = "needs an API server"]
-async fn problems_of_the_namespace_are_named() {
+async fn full_terminating_and_missing_namespaces_are_reported() {
     let server = Kubernetes::shared().unwrap();
     let admin = server.admin();
     let send =
         |method, path: &str, body: Value| admin.send(method, path, &body.to_string()).unwrap();
 
-    // There is no controller, so the test counts for the quota.
+    // No controller is running, so the test has to fill in the quota's status.
     admin.add_namespace("full", server.namespace()).unwrap();
     let quotas = "/api/v1/namespaces/full/resourcequotas";
     let none = json!({ "count/leases.coordination.k8s.io": "0" });
@@ -200,7 +202,7 @@ async fn problems_of_the_namespace_are_named() {
     send("PUT", &format!("{quotas}/q/status"), quota);
     admin.add_namespace("ending", server.namespace()).unwrap();
     send("DELETE", "/api/v1/namespaces/ending", json!({}));
-    // Without a binding for the whole cluster, a missing namespace looks like a missing Role.
+    // Without a cluster-wide binding, a missing namespace looks like a missing Role.
     let binding = json!({
         "metadata": { "name": "everywhere" },
         "roleRef": { "kind": "ClusterRole", "name": "cluster-admin" },
@@ -217,7 +219,7 @@ async fn problems_of_the_namespace_are_named() {
         ("ending", "the namespace is being deleted"),
         ("missing", "the namespace does not exist"),
     ] {
-        // The server learns of each change a moment after it has stored it.
+        // Each change takes effect shortly after the server stores it.
         let is_reported = async || {
             let lock = client(&server, namespace).lock("a").try_acquire().await;
             lock.is_err_and(|error| error.to_string().contains(phrase))
@@ -229,7 +231,7 @@ async fn problems_of_the_namespace_are_named() {
 
 #[tokio::test]
 #[ignore = "needs an API server"]
-async fn a_lease_of_another_program_is_named_and_never_changed() {
+async fn foreign_lease_is_reported_and_never_modified() {
     let server = Kubernetes::shared().unwrap();
     let key = record_key("r");
     let annotations = json!({ "redlocks/keep-until": "0" });
@@ -253,7 +255,7 @@ async fn a_lease_of_another_program_is_named_and_never_changed() {
 
 #[tokio::test]
 #[ignore = "needs an API server"]
-async fn old_leases_are_swept_in_steps_from_all_pages() {
+async fn sweep_deletes_old_leases_beyond_first_page() {
     let server = Kubernetes::shared().unwrap();
     let add = |name: String, keep_until: i64| {
         let metadata = json!({
@@ -271,17 +273,17 @@ async fn old_leases_are_swept_in_steps_from_all_pages() {
     (0..70).for_each(|number| add(format!("old-{number}"), 0));
     let redlock = client(&server, server.namespace());
     let _guard = redlock.lock("r").await.unwrap();
-    // The lock and the identity of the store stay too.
+    // Two more Leases remain: the lock and the store's identity.
     let count = || server.admin().list(server.namespace()).unwrap().len();
     wait_until("the old Leases are deleted", async || count() <= 522).await;
     let listed: Vec<_> = redlock.list("").unwrap().try_collect().await.unwrap();
     assert_eq!((listed.len(), count()), (1, 522));
 }
 
-/// With only its `resourceVersion`, the late update would create the Lease again.
+/// If `resourceVersion` were its only precondition, the delayed update would recreate the Lease.
 #[tokio::test]
 #[ignore = "needs an API server"]
-async fn an_update_does_not_restore_a_lease_that_was_deleted_after_the_read() {
+async fn delayed_update_does_not_recreate_deleted_lease() {
     let server = Kubernetes::shared().unwrap();
     let proxy = server.proxy().unwrap();
     let node = RecordNode::new(KubernetesStore::open(proxy.url()).unwrap());
@@ -289,7 +291,10 @@ async fn an_update_does_not_restore_a_lease_that_was_deleted_after_the_read() {
     let guard = redlock.lock("r").await.unwrap();
     proxy.on_request_containing("PUT /", Direction::Requests, Flow::Hold);
     let delete = async {
-        wait_until("the update is held", async || !proxy.is_armed()).await;
+        wait_until("the proxy is holding the update", async || {
+            !proxy.is_armed()
+        })
+        .await;
         let path = format!("{}/{}", Admin::leases(server.namespace()), record_key("r"));
         server.admin().send("DELETE", &path, "").unwrap();
         proxy.set(Direction::Requests, Flow::Pass);
@@ -299,11 +304,11 @@ async fn an_update_does_not_restore_a_lease_that_was_deleted_after_the_read() {
     assert!(!redlock.is_locked("r").await.unwrap());
 }
 
-/// The server answers before it knows the Roles and the accounts. If the node took its refusals for
-/// a missing permission, they would end each wait.
+/// A starting server responds before it has loaded Roles and service accounts. If the node treated
+/// those rejections as permanent, every waiter would give up.
 #[tokio::test]
 #[ignore = "needs an API server"]
-async fn a_starting_server_causes_no_permanent_error() {
+async fn server_startup_causes_no_permanent_errors() {
     let mut server = Kubernetes::start().unwrap();
     let store = store(&server, server.namespace());
     let keys = [RecordKey::parse("r").unwrap()];
@@ -323,13 +328,13 @@ async fn a_starting_server_causes_no_permanent_error() {
 
 #[tokio::test]
 #[ignore = "needs an API server"]
-async fn a_lock_survives_a_stall_of_etcd() {
+async fn lock_survives_etcd_stall() {
     let mut server = Kubernetes::start().unwrap();
     let node = RecordNode::new(store(&server, server.namespace()));
     let builder = Redlock::builder().node(node);
     let lock = builder.build().unwrap().lock("r").timeout(LONG);
     let guard = lock.renewal(Renewal::every(1_000 * MS)).await.unwrap();
-    server.stop_etcd();
+    server.suspend_etcd();
     sleep(7_000 * MS).await;
     let after_stall = guard.lease().valid_until();
     server.resume();

@@ -1,4 +1,5 @@
-//! A server that sends prepared responses.
+//! Verifies error handling, retries and request sizes against a fake API server that sends canned
+//! responses.
 
 use std::sync::{Arc, Mutex};
 
@@ -18,10 +19,10 @@ use tokio::{
     time::timeout,
 };
 
-/// Returns the response to a request with this head. An empty one closes the connection.
+/// Maps a request head to its response. An empty response closes the connection.
 type Respond = Arc<dyn Fn(&str) -> String + Send + Sync>;
 
-/// The heads of the requests that a server has received.
+/// The request heads that the server has received.
 type Requests = Arc<Mutex<Vec<String>>>;
 
 async fn serve(respond: impl Fn(&str) -> String + Send + Sync + 'static) -> (RecordNode, Requests) {
@@ -40,14 +41,18 @@ async fn serve_store(
     tokio::spawn(async move {
         loop {
             let (socket, _) = listener.accept().await.unwrap();
-            tokio::spawn(answer(socket, Arc::clone(&respond), Arc::clone(&received)));
+            tokio::spawn(serve_connection(
+                socket,
+                Arc::clone(&respond),
+                Arc::clone(&received),
+            ));
         }
     });
     let store = KubernetesStore::open(format!("kubernetes://shop?server=http://{address}"));
     (store.unwrap(), requests)
 }
 
-async fn answer(socket: TcpStream, respond: Respond, requests: Requests) {
+async fn serve_connection(socket: TcpStream, respond: Respond, requests: Requests) {
     let mut socket = BufReader::new(socket);
     loop {
         let mut head = String::new();
@@ -79,11 +84,11 @@ fn response(status: &str, body: &str) -> String {
 
 const DATE: &str = "Date: Thu, 01 Jan 2026 00:00:00 GMT\r\n";
 
-fn absent() -> String {
+fn not_found() -> String {
     response("404 Not Found", r#"{"details": {"kind": "leases"}}"#)
 }
 
-async fn acquire(node: &RecordNode) -> NodeError {
+async fn acquire_error(node: &RecordNode) -> NodeError {
     let token = Token::from_bytes("secret").unwrap();
     let ttl = Ttl::new(HOUR).unwrap();
     let vote = node.acquire(Resource::new("r").unwrap(), &token, ttl).await;
@@ -91,10 +96,10 @@ async fn acquire(node: &RecordNode) -> NodeError {
 }
 
 #[tokio::test]
-async fn each_failure_has_a_clear_error_without_the_message_of_the_server() {
+async fn http_failures_give_clear_errors_without_leaking_server_message() {
     use FailureKind::{Misconfigured, Protocol, Rejected};
 
-    let quoting = r#"{"message": "denied: held,secret,5", "metadata": "secret"}"#;
+    let leaky_body = r#"{"message": "denied: held,secret,5", "metadata": "secret"}"#;
     for (status, kind, phrase) in [
         ("429 Too Many Requests", Rejected, "is overloaded (429"),
         ("500 Internal Server Error", Rejected, "internal error"),
@@ -110,29 +115,29 @@ async fn each_failure_has_a_clear_error_without_the_message_of_the_server() {
         ("409 Conflict", Rejected, "(409 Conflict)"),
         ("200 OK", Protocol, "is not a Lease"),
     ] {
-        let (node, _) = serve(move |_| response(status, quoting)).await;
-        let error = acquire(&node).await;
+        let (node, _) = serve(move |_| response(status, leaky_body)).await;
+        let error = acquire_error(&node).await;
         assert_eq!(error.kind(), kind, "{error}");
         let transcript = Transcript::default();
         transcript.error(&error);
-        transcript.check(&[phrase]);
+        transcript.assert_no_secrets(&[phrase]);
     }
 }
 
 #[tokio::test]
-async fn a_missing_permission_is_an_outage_whose_error_names_the_verb_and_the_role() {
+async fn missing_rbac_permission_is_transient_and_names_verb_and_role() {
     let refusal = r#"{"message": "cannot get resource"}"#;
     let (node, _) = serve(move |_| response("403 Forbidden", refusal)).await;
-    let error = acquire(&node).await;
+    let error = acquire_error(&node).await;
     assert_eq!(error.kind(), FailureKind::Forbidden, "{error}");
     assert!(!error.kind().is_permanent(), "{error}");
     let advice = "not allowed to `get` Leases in this namespace: bind it to the `redlocks` Role";
     assert!(error.to_string().contains(advice), "{error}");
 }
 
-/// The two requests of a read can reach different API servers.
+/// A read's two requests can reach different API servers.
 #[tokio::test]
-async fn a_request_of_a_read_is_repeated_once_if_the_other_one_has_succeeded() {
+async fn failed_get_is_retried_once_if_the_other_succeeds() {
     for failure in [String::new(), response("500 Internal Server Error", "")] {
         for (failing, is_ok, sent) in [
             (vec!["/a "], true, 3),
@@ -140,14 +145,14 @@ async fn a_request_of_a_read_is_repeated_once_if_the_other_one_has_succeeded() {
             (vec!["/a ", "/a "], false, 3),
             (vec!["/a ", "/b "], false, 2),
         ] {
-            let left = Mutex::new(failing.clone());
+            let remaining = Mutex::new(failing.clone());
             let failure = failure.clone();
             let respond = move |head: &str| {
-                let mut left = left.lock().unwrap();
-                let Some(index) = left.iter().position(|path| head.contains(path)) else {
-                    return absent();
+                let mut remaining = remaining.lock().unwrap();
+                let Some(index) = remaining.iter().position(|path| head.contains(path)) else {
+                    return not_found();
                 };
-                left.remove(index);
+                remaining.remove(index);
                 failure.clone()
             };
             let (store, requests) = serve_store(respond).await;
@@ -160,44 +165,44 @@ async fn a_request_of_a_read_is_repeated_once_if_the_other_one_has_succeeded() {
 }
 
 #[tokio::test]
-async fn a_hanging_get_is_retried_if_the_other_one_succeeds() {
+async fn hanging_get_is_retried_if_the_other_succeeds() {
     for path in ["/a ", "/b "] {
         // The client waits indefinitely for the rest of this response.
         let unfinished = Mutex::new(Some("HTTP/1.1 ".to_owned()));
         let respond = move |head: &str| {
             let unfinished = unfinished.lock().unwrap().take_if(|_| head.contains(path));
-            unfinished.unwrap_or_else(absent)
+            unfinished.unwrap_or_else(not_found)
         };
         let (store, requests) = serve_store(respond).await;
         let keys = ["a", "b"].map(|key| RecordKey::parse(key).unwrap());
         let mut connection = store.connect().await.unwrap();
         let read = timeout(LONG, connection.read(&keys)).await;
-        read.expect("the read hangs").unwrap();
+        read.expect("the read timed out").unwrap();
 
         let requests = requests.lock().unwrap();
-        let tries = requests.iter().filter(|head| head.contains(path));
-        assert_eq!((tries.count(), requests.len()), (2, 3), "{requests:?}");
+        let attempts = requests.iter().filter(|head| head.contains(path));
+        assert_eq!((attempts.count(), requests.len()), (2, 3), "{requests:?}");
     }
 }
 
 #[tokio::test]
-async fn a_response_without_a_date_is_an_error() {
+async fn missing_or_invalid_date_header_is_an_error() {
     for date in ["", "Date: yesterday\r\n"] {
-        let (node, _) = serve(move |_| absent().replace(DATE, date)).await;
-        let error = acquire(&node).await;
+        let (node, _) = serve(move |_| not_found().replace(DATE, date)).await;
+        let error = acquire_error(&node).await;
         assert!(error.to_string().contains("`Date` header"), "{error}");
     }
 }
 
 #[tokio::test]
-async fn a_write_with_an_uncertain_outcome_is_not_repeated() {
+async fn write_with_unknown_outcome_is_not_retried() {
     for failure in [String::new(), response("504 Gateway Timeout", "")] {
         let respond = move |head: &str| match head.split_once(' ') {
-            Some(("GET", _)) => absent(),
+            Some(("GET", _)) => not_found(),
             _ => failure.clone(),
         };
         let (node, requests) = serve(respond).await;
-        assert_eq!(acquire(&node).await.delivery(), Delivery::Unknown);
+        assert_eq!(acquire_error(&node).await.delivery(), Delivery::Unknown);
         let requests = requests.lock().unwrap();
         let writes = requests.iter().filter(|head| !head.starts_with("GET"));
         assert_eq!(writes.count(), 1);
@@ -213,6 +218,6 @@ async fn many_long_names_fit_into_short_urls() {
         let names = ResourceSet::new((0..count).map(name)).unwrap();
         assert_eq!(node.inspect_all(&names).await.unwrap().len(), count);
     }
-    let longest = requests.lock().unwrap().iter().map(String::len).max();
-    assert!(longest.unwrap() < 5_000, "{longest:?}");
+    let max_len = requests.lock().unwrap().iter().map(String::len).max();
+    assert!(max_len.unwrap() < 5_000, "{max_len:?}");
 }

@@ -1,9 +1,11 @@
-//! What the library writes to logs, and that it contains no secrets.
+//! Verifies what the library logs and that it never leaks secrets, against in-memory nodes and real
+//! servers.
 //!
-//! These tests are a program of their own, because a `tracing` subscriber on one thread raises the
-//! log level of the whole process. The library would then take other paths in unrelated tests.
+//! These tests need their own binary, because installing a `tracing` subscriber on one thread
+//! raises the log level for the whole process. That would change the code paths that unrelated
+//! tests exercise.
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod levels;
 mod secrets_in_memory;

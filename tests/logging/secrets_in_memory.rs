@@ -1,4 +1,5 @@
-//! No event, error or value of the API shows a token.
+//! Verifies that no event, error or public type leaks a lock token when formatted, against
+//! in-memory nodes.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -12,7 +13,7 @@ use tokio::time::{advance, sleep, timeout};
 use tracing::subscriber::DefaultGuard;
 
 #[tokio::test(start_paused = true)]
-async fn events_show_no_token() {
+async fn events_leak_no_token() {
     let setup = Setup::new();
     setup.memory(0).report_uptime();
     setup.memory(1).forbid_notifications();
@@ -47,7 +48,7 @@ async fn events_show_no_token() {
         .await
         .unwrap();
 
-    setup.transcript.check(&[
+    setup.transcript.assert_no_secrets(&[
         "FailingNode {",
         "LeadershipChanged {",
         "NodeRecovered {",
@@ -74,7 +75,7 @@ async fn events_show_no_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn held_locks_and_their_state_show_no_token() {
+async fn held_locks_and_their_state_leak_no_token() {
     let setup = Setup::new();
     let transcript = &setup.transcript;
     let redlock = setup.redlock();
@@ -101,11 +102,11 @@ async fn held_locks_and_their_state_show_no_token() {
     let removed = operator.reset_all("job:").unwrap();
     transcript.debug(&removed.collect::<Vec<_>>().await);
 
-    transcript.check(&["Guard", "Lease", "ListedLock", "Reset", "lost \"r\""]);
+    transcript.assert_no_secrets(&["Guard", "Lease", "ListedLock", "Reset", "lost \"r\""]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn recipes_show_no_token() {
+async fn recipes_leak_no_token() {
     let setup = Setup::new();
     let transcript = &setup.transcript;
     let redlock = setup.redlock();
@@ -140,11 +141,11 @@ async fn recipes_show_no_token() {
     cache.fault_reads(CacheFault::Fail);
     transcript.error(&get("not read").await.unwrap_err());
 
-    transcript.check(&["Reentrant", "could not acquire", "Term", "value not cached"]);
+    transcript.assert_no_secrets(&["Reentrant", "could not acquire", "Term", "value not cached"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn errors_of_failing_nodes_show_no_token() {
+async fn node_failure_errors_leak_no_token() {
     for fault in [Fault::DropRequest, Fault::DropReply, Fault::HangAfter] {
         let setup = Setup::new();
         let transcript = &setup.transcript;
@@ -165,12 +166,12 @@ async fn errors_of_failing_nodes_show_no_token() {
         transcript.result(&redlock.reset("held").await);
         transcript.debug(&guard.release().await);
 
-        transcript.check(&["NodeFailed {"]);
+        transcript.assert_no_secrets(&["NodeFailed {"]);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn errors_of_contention_show_no_token() {
+async fn contention_errors_leak_no_token() {
     let setup = Setup::new();
     let _guard = setup.redlock().lock("r").await.unwrap();
     let result = setup.redlock().lock("r").timeout(SECOND).await;
@@ -180,11 +181,11 @@ async fn errors_of_contention_show_no_token() {
     };
     assert!(matches!(*last, Error::Contended(_)), "{last}");
     setup.transcript.error(&last);
-    setup.transcript.check(&["could not acquire"]);
+    setup.transcript.assert_no_secrets(&["could not acquire"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn errors_of_a_paused_process_show_no_token() {
+async fn process_pause_errors_leak_no_token() {
     let setup = Setup::new();
     let redlock = setup.redlock();
     for node in &setup.nodes {
@@ -205,11 +206,11 @@ async fn errors_of_a_paused_process_show_no_token() {
     setup.transcript.result(&frozen.await);
 
     let expected = ["the quorum responded too late", "use a longer window"];
-    setup.transcript.check(&expected);
+    setup.transcript.assert_no_secrets(&expected);
 }
 
 #[tokio::test(start_paused = true)]
-async fn errors_of_fencing_and_settings_show_no_token() {
+async fn fencing_and_config_errors_leak_no_token() {
     let setup = Setup::new();
     let redlock = setup.redlock();
     let lock = redlock.lock("r").retry(Retry::none()).fenced();
@@ -225,11 +226,13 @@ async fn errors_of_fencing_and_settings_show_no_token() {
         node.inner().step_clock_back(40 * 24 * 3600 * SECOND);
     }
     setup.transcript.result(&lock.await);
-    setup.transcript.check(&["nodes have lost their counters"]);
+    setup
+        .transcript
+        .assert_no_secrets(&["nodes have lost their counters"]);
 }
 
 #[test]
-fn the_blocking_api_shows_no_token() {
+fn blocking_api_leaks_no_token() {
     let transcript = Transcript::default();
     let builder = redlocks::memory::builder().ttl(600 * SECOND);
     let builder = builder.observer(transcript.clone());
@@ -238,10 +241,10 @@ fn the_blocking_api_shows_no_token() {
     let guard = redlock.lock("r").unwrap();
     transcript.debug(&(&redlock, &guard, guard.lease()));
     transcript.debug(&guard.release());
-    transcript.check(&["Guard", "Released {"]);
+    transcript.assert_no_secrets(&["Guard", "Released {"]);
 }
 
-/// Three nodes that fail on demand, and a transcript with the log and all events.
+/// Three nodes with fault injection, and a transcript that captures the log and every event.
 struct Setup {
     nodes: Vec<Arc<FaultyNode<MemoryNode>>>,
     random: Arc<SimRandom>,

@@ -1,4 +1,5 @@
-//! No failure of a real server reveals a password or a token, with any client library.
+//! Verifies that failures on real servers never leak a password or token, whichever client library
+//! is used.
 
 use std::{mem, time::Duration};
 
@@ -29,7 +30,7 @@ use redlocks_tests::{
 };
 use tracing::subscriber::DefaultGuard;
 
-/// Defines a test for each client library.
+/// Runs each test with both redis-rs and `fred`.
 macro_rules! with_both_libraries {
     ($($(#[$attribute:meta])* $test:ident,)*) => {$(
         mod $test {
@@ -49,51 +50,53 @@ macro_rules! with_both_libraries {
 }
 
 with_both_libraries!(
-    successful_calls_and_warnings_show_no_secret,
-    a_failed_login_shows_no_secret,
-    forbidden_commands_show_no_secret,
-    unknown_commands_show_no_secret,
-    failing_scripts_show_no_secret,
-    a_server_that_cannot_write_shows_no_secret,
-    a_server_that_hangs_or_dies_shows_no_secret,
-    a_server_that_repeats_commands_shows_no_secret,
-    invalid_answers_show_no_secret,
-    an_untrusted_certificate_shows_no_secret,
-    sentinels_show_no_secret,
+    successful_calls_and_warnings_leak_no_secret,
+    auth_failure_leaks_no_secret,
+    acl_errors_leak_no_secret,
+    unknown_commands_leak_no_secret,
+    failing_scripts_leak_no_secret,
+    full_or_read_only_server_leaks_no_secret,
+    unresponsive_or_crashed_server_leaks_no_secret,
+    echoed_commands_leak_no_secret,
+    invalid_replies_leak_no_secret,
+    untrusted_tls_certificate_leaks_no_secret,
+    sentinel_leaks_no_secret,
     #[ignore = "slow"]
-    a_cluster_shows_no_secret,
-    invalid_urls_show_no_secret,
+    cluster_leaks_no_secret,
+    invalid_urls_leak_no_secret,
 );
 
-async fn successful_calls_and_warnings_show_no_secret<C: FromUrl>() {
+async fn successful_calls_and_warnings_leak_no_secret<C: FromUrl>() {
     let evicting = ["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"];
     let server = with_password().args(evicting).start().unwrap();
-    let search = Search::start();
-    search.use_url::<C>(&server.url()).await;
-    search.check(&["Acquired {", "Released {", "noeviction"]);
-    search.use_node(open::<C>(&server.url()).strict()).await;
-    search.check(&["cannot be used"]);
+    let scanner = LeakScanner::start();
+    scanner.exercise_url::<C>(&server.url()).await;
+    scanner.assert_no_leaks(&["Acquired {", "Released {", "noeviction"]);
+    scanner
+        .exercise_node(open::<C>(&server.url()).strict())
+        .await;
+    scanner.assert_no_leaks(&["cannot be used"]);
 }
 
-async fn a_failed_login_shows_no_secret<C: FromUrl>() {
+async fn auth_failure_leaks_no_secret<C: FromUrl>() {
     let server = with_password().start().unwrap();
-    let search = Search::start();
-    for login in [":wrong-secret", "nobody:wrong-secret"] {
+    let scanner = LeakScanner::start();
+    for credentials in [":wrong-secret", "nobody:wrong-secret"] {
         for protocol in ["resp2", "resp3"] {
             let port = server.port();
-            let url = format!("redis://{login}@127.0.0.1:{port}?protocol={protocol}");
-            search.use_url::<C>(&url).await;
-            search.check(&["cannot be used"]);
+            let url = format!("redis://{credentials}@127.0.0.1:{port}?protocol={protocol}");
+            scanner.exercise_url::<C>(&url).await;
+            scanner.assert_no_leaks(&["cannot be used"]);
         }
     }
 
     let without_password = Server::start().unwrap();
     let url = format!("redis://:secret@127.0.0.1:{}", without_password.port());
-    search.use_url::<C>(&url).await;
-    search.check(&["cannot be used"]);
+    scanner.exercise_url::<C>(&url).await;
+    scanner.assert_no_leaks(&["cannot be used"]);
 }
 
-async fn forbidden_commands_show_no_secret<C: FromUrl>() {
+async fn acl_errors_leak_no_secret<C: FromUrl>() {
     let users = [
         ("no-scripts", "-@scripting"),
         ("no-set", "-set"),
@@ -106,95 +109,99 @@ async fn forbidden_commands_show_no_secret<C: FromUrl>() {
         options = options.user(name, PASSWORD, ["~*", "&*", "+@all", rule]);
     }
     let server = options.start().unwrap();
-    let search = Search::start();
+    let scanner = LeakScanner::start();
     for (name, _) in users {
         server.cmd::<()>(&["FLUSHALL"]).unwrap();
-        search.use_url::<C>(&server.url_for(name).unwrap()).await;
-        search.check(&["NodeError"]);
+        scanner
+            .exercise_url::<C>(&server.url_for(name).unwrap())
+            .await;
+        scanner.assert_no_leaks(&["NodeError"]);
     }
 }
 
-/// The error of a real server for an unknown command repeats the arguments.
-async fn unknown_commands_show_no_secret<C: FromUrl>() {
-    let search = Search::start();
+/// Redis echoes the arguments in its "unknown command" error.
+async fn unknown_commands_leak_no_secret<C: FromUrl>() {
+    let scanner = LeakScanner::start();
     for command in ["SET", "EVALSHA"] {
         let options = with_password().args(["--rename-command", command, "RENAMED"]);
         let server = options.start().unwrap();
-        search.use_url::<C>(&server.url()).await;
-        search.check(&["NodeError"]);
+        scanner.exercise_url::<C>(&server.url()).await;
+        scanner.assert_no_leaks(&["NodeError"]);
     }
 }
 
-async fn failing_scripts_show_no_secret<C: FromUrl>() {
+async fn failing_scripts_leak_no_secret<C: FromUrl>() {
     let server = with_password().start().unwrap();
     server.cmd::<()>(&["RPUSH", RESOURCE, "item"]).unwrap();
-    let search = Search::start();
-    search.use_url::<C>(&server.url()).await;
-    search.check(&["NodeError"]);
+    let scanner = LeakScanner::start();
+    scanner.exercise_url::<C>(&server.url()).await;
+    scanner.assert_no_leaks(&["NodeError"]);
 }
 
-async fn a_server_that_cannot_write_shows_no_secret<C: FromUrl>() {
-    let search = Search::start();
+async fn full_or_read_only_server_leaks_no_secret<C: FromUrl>() {
+    let scanner = LeakScanner::start();
     for fault in [Server::fill_memory, Server::make_read_only] {
         let server = with_password().start().unwrap();
         let connected = open::<C>(&server.url());
         connected.check().await.unwrap();
         fault(&server).unwrap();
-        search.use_node(connected).await;
-        search.check(&["NodeFailed {"]);
-        search.use_url::<C>(&server.url()).await;
-        search.check(&["NodeFailed {"]);
+        scanner.exercise_node(connected).await;
+        scanner.assert_no_leaks(&["NodeFailed {"]);
+        scanner.exercise_url::<C>(&server.url()).await;
+        scanner.assert_no_leaks(&["NodeFailed {"]);
     }
 }
 
-async fn a_server_that_hangs_or_dies_shows_no_secret<C: FromUrl>() {
+async fn unresponsive_or_crashed_server_leaks_no_secret<C: FromUrl>() {
     let mut server = with_password().start().unwrap();
-    let search = Search::start();
-    let impatient = Duration::from_millis(20);
+    let scanner = LeakScanner::start();
+    let short_timeout = Duration::from_millis(20);
     let waiting = open::<C>(&server.url());
-    let cut_off = open::<C>(&server.url());
+    let disconnected = open::<C>(&server.url());
     waiting.check().await.unwrap();
-    cut_off.check().await.unwrap();
+    disconnected.check().await.unwrap();
 
-    server.stop();
+    server.suspend();
     let connecting = open::<C>(&server.url());
     for node in [waiting, connecting] {
-        let node = node.connect_timeout(impatient).response_timeout(impatient);
-        search.use_node(node).await;
-        search.check(&["TimedOut"]);
+        let node = node
+            .connect_timeout(short_timeout)
+            .response_timeout(short_timeout);
+        scanner.exercise_node(node).await;
+        scanner.assert_no_leaks(&["TimedOut"]);
     }
 
     server.kill();
-    search.use_node(cut_off).await;
-    search.check(&["Unreachable"]);
+    scanner.exercise_node(disconnected).await;
+    scanner.assert_no_leaks(&["Unreachable"]);
 }
 
-async fn a_server_that_repeats_commands_shows_no_secret<C: FromUrl>() {
+async fn echoed_commands_leak_no_secret<C: FromUrl>() {
     let server = with_password().start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
-    let search = Search::start();
-    for answer in [FakeReply::QuotedArguments, FakeReply::PlainArguments] {
+    let scanner = LeakScanner::start();
+    for reply in [FakeReply::QuotedArguments, FakeReply::PlainArguments] {
         for protocol in ["resp2", "resp3"] {
             let url = format!("{}?protocol={protocol}", fake.url());
             fake.forward_all();
             let connected = open::<C>(&url);
             connected.check().await.unwrap();
             for command in ["AUTH", "HELLO", "SET", "EVAL", "EVALSHA"] {
-                fake.set_reply(command, answer);
+                fake.set_reply(command, reply);
             }
-            search.use_node(connected).await;
-            search.check(&["NodeFailed {"]);
-            search.use_url::<C>(&url).await;
-            search.check(&["NodeFailed {"]);
+            scanner.exercise_node(connected).await;
+            scanner.assert_no_leaks(&["NodeFailed {"]);
+            scanner.exercise_url::<C>(&url).await;
+            scanner.assert_no_leaks(&["NodeFailed {"]);
         }
     }
 }
 
-/// A client library may quote a reply that it does not understand.
-async fn invalid_answers_show_no_secret<C: FromUrl>() {
+/// A client library may quote a reply that it can't parse.
+async fn invalid_replies_leak_no_secret<C: FromUrl>() {
     let server = with_password().start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
-    let search = Search::start();
+    let scanner = LeakScanner::start();
     for bytes in [
         b"*1\r\n*1\r\n+0123456789abcdef0123456789abcdef01234567\r\n".as_slice(),
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
@@ -205,33 +212,33 @@ async fn invalid_answers_show_no_secret<C: FromUrl>() {
         for command in ["SET", "EVAL", "EVALSHA"] {
             fake.set_reply(command, FakeReply::Bytes(bytes));
         }
-        search.use_node(node).await;
-        search.check(&["NodeFailed {"]);
+        scanner.exercise_node(node).await;
+        scanner.assert_no_leaks(&["NodeFailed {"]);
     }
 }
 
-async fn an_untrusted_certificate_shows_no_secret<C: FromUrl>() {
+async fn untrusted_tls_certificate_leaks_no_secret<C: FromUrl>() {
     redlocks_tests::adapter::install_crypto_provider();
     let server = with_password().tls().start().unwrap();
-    let search = Search::start();
-    search.use_url::<C>(&server.url()).await;
-    search.check(&["NodeFailed {"]);
+    let scanner = LeakScanner::start();
+    scanner.exercise_url::<C>(&server.url()).await;
+    scanner.assert_no_leaks(&["NodeFailed {"]);
 }
 
-async fn sentinels_show_no_secret<C: FromUrl>() {
-    let of_sentinels = Options::new().password("sentinel-secret");
-    let of_servers = Options::new().password("master-secret");
-    let mut deployment = Sentinel::with(0, 1, &of_servers, &of_sentinels).unwrap();
+async fn sentinel_leaks_no_secret<C: FromUrl>() {
+    let sentinel_options = Options::new().password("sentinel-secret");
+    let server_options = Options::new().password("master-secret");
+    let mut deployment = Sentinel::with(0, 1, &server_options, &sentinel_options).unwrap();
     let port = deployment.sentinels()[0].port();
     let url = |master: &str, sentinel: &str, name: &str| {
         let settings = format!("sentinelServiceName={name}&sentinelPassword={sentinel}");
         format!("redis-sentinel://:{master}@127.0.0.1:{port}?{settings}")
     };
-    let search = Search::start();
+    let scanner = LeakScanner::start();
 
     let right = url("master-secret", "sentinel-secret", Sentinel::NAME);
-    search.use_url::<C>(&right).await;
-    search.check(&["Acquired {"]);
+    scanner.exercise_url::<C>(&right).await;
+    scanner.assert_no_leaks(&["Acquired {"]);
 
     for wrong in [
         url("wrong-secret", "sentinel-secret", Sentinel::NAME),
@@ -239,32 +246,32 @@ async fn sentinels_show_no_secret<C: FromUrl>() {
         url("master-secret", "sentinel-secret", "unknown"),
         deployment.sentinels()[0].url(),
     ] {
-        search.use_url::<C>(&wrong).await;
-        search.check(&["NodeFailed {"]);
+        scanner.exercise_url::<C>(&wrong).await;
+        scanner.assert_no_leaks(&["NodeFailed {"]);
     }
 
     deployment.sentinels()[0].kill();
-    search.use_url::<C>(&right).await;
-    search.check(&["NodeFailed {"]);
+    scanner.exercise_url::<C>(&right).await;
+    scanner.assert_no_leaks(&["NodeFailed {"]);
 }
 
-async fn a_cluster_shows_no_secret<C: FromUrl>() {
+async fn cluster_leaks_no_secret<C: FromUrl>() {
     let cluster = Cluster::with(3, &Options::new().password("secret")).unwrap();
     let port = cluster[0].port();
-    let search = Search::start();
+    let scanner = LeakScanner::start();
     for (start, expected) in [
         ("redis-cluster://:secret", "Acquired {"),
         ("redis-cluster://:wrong-secret", "NodeFailed {"),
         ("redis://:secret", "NodeFailed {"),
     ] {
         let url = format!("{start}@127.0.0.1:{port}");
-        search.use_url::<C>(&url).await;
-        search.check(&[expected]);
+        scanner.exercise_url::<C>(&url).await;
+        scanner.assert_no_leaks(&[expected]);
     }
 }
 
-async fn invalid_urls_show_no_secret<C: FromUrl>() {
-    let search = Search::start();
+async fn invalid_urls_leak_no_secret<C: FromUrl>() {
+    let scanner = LeakScanner::start();
     for url in [
         "secret",
         "http://:secret@a",
@@ -274,27 +281,27 @@ async fn invalid_urls_show_no_secret<C: FromUrl>() {
         "redis://:secret@a,redis://:secret@b",
         "redis-sentinel://:secret@a?sentinelPassword=secret",
     ] {
-        search.transcript.error(&Node::<C>::open(url).unwrap_err());
-        search.transcript.result(&redlocks::open(url));
+        scanner.transcript.error(&Node::<C>::open(url).unwrap_err());
+        scanner.transcript.result(&redlocks::open(url));
     }
     let twice = Node::<C>::open_all(["redis://:secret@a"; 2]).unwrap();
     let duplicate = Redlock::builder().nodes(twice).build().unwrap_err();
-    search.transcript.error(&duplicate);
-    search.check(&["URL"]);
+    scanner.transcript.error(&duplicate);
+    scanner.assert_no_leaks(&["URL"]);
 }
 
 #[tokio::test]
-async fn clients_and_pools_of_redis_rs_show_no_secret() {
+async fn redis_rs_clients_and_pools_leak_no_secret() {
     let mut server = with_password().start().unwrap();
     let url = server.url();
-    let search = Search::start();
+    let scanner = LeakScanner::start();
     let client = redis::Client::open(url.as_str()).unwrap();
     let config = RedisConfig::new(&url).unwrap();
-    search.transcript.debug(&config);
+    scanner.transcript.debug(&config);
     let manager = deadpool_redis::Manager::new(url.as_str()).unwrap();
     let pool = deadpool_redis::Pool::builder(manager).build().unwrap();
-    let patient_config = redis::AsyncConnectionConfig::new().set_connection_timeout(None);
-    let connection = client.get_multiplexed_async_connection_with_config(&patient_config);
+    let no_timeout = redis::AsyncConnectionConfig::new().set_connection_timeout(None);
+    let connection = client.get_multiplexed_async_connection_with_config(&no_timeout);
     let nodes = [
         RedisNode::new(config),
         RedisNode::new(client.clone()),
@@ -307,15 +314,17 @@ async fn clients_and_pools_of_redis_rs_show_no_secret() {
         .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
         .unwrap();
     for node in nodes {
-        search.use_node(with_test_timeouts(node.unwrap())).await;
-        search.check(&["NodeFailed {"]);
+        scanner
+            .exercise_node(with_test_timeouts(node.unwrap()))
+            .await;
+        scanner.assert_no_leaks(&["NodeFailed {"]);
     }
 }
 
 #[tokio::test]
-async fn clients_and_pools_of_fred_show_no_secret() {
+async fn fred_clients_and_pools_leak_no_secret() {
     let server = Options::new().password("secret").start().unwrap();
-    let search = Search::start();
+    let scanner = LeakScanner::start();
     let config = Config::from_url(&server.url()).unwrap();
     let builder = Builder::from_config(config.clone());
     let client = builder.build().unwrap();
@@ -329,51 +338,57 @@ async fn clients_and_pools_of_fred_show_no_secret() {
         FredNode::new(client),
         FredNode::new(pool),
     ] {
-        search.use_node(with_test_timeouts(node.unwrap())).await;
-        search.check(&["NodeFailed {"]);
+        scanner
+            .exercise_node(with_test_timeouts(node.unwrap()))
+            .await;
+        scanner.assert_no_leaks(&["NodeFailed {"]);
     }
 }
 
-on_each_backend!(a_store_that_works_or_dies_shows_no_secret);
-async fn a_store_that_works_or_dies_shows_no_secret(kind: BackendKind) {
-    let store = kind.start_for_faults();
-    let search = Search::start();
-    search.use_store(&store.url()).await;
-    search.check(&["Acquired {", "Released {"]);
-    store.kill();
-    search.use_store(&store.url()).await;
-    search.check(&["Unreachable"]);
+on_each_backend!(healthy_or_crashed_backend_leaks_no_secret);
+async fn healthy_or_crashed_backend_leaks_no_secret(kind: BackendKind) {
+    let server = kind.start_for_faults();
+    let scanner = LeakScanner::start();
+    scanner.exercise_backend(&server.url()).await;
+    scanner.assert_no_leaks(&["Acquired {", "Released {"]);
+    server.kill();
+    scanner.exercise_backend(&server.url()).await;
+    scanner.assert_no_leaks(&["Unreachable"]);
 }
 
-// A URL of Kubernetes has no password.
-on_each_backend!(a_wrong_password_or_url_shows_no_secret, except: kubernetes);
-async fn a_wrong_password_or_url_shows_no_secret(kind: BackendKind) {
-    let store = kind.start();
-    let with_password = |password| store.url().replace(backend::PASSWORD, password);
-    let search = Search::start();
-    search.use_store(&with_password("wrong-secret")).await;
-    search.check(&["Misconfigured"]);
+// Kubernetes URLs don't contain a password.
+on_each_backend!(wrong_password_or_invalid_url_leaks_no_secret, except: kubernetes);
+async fn wrong_password_or_invalid_url_leaks_no_secret(kind: BackendKind) {
+    let server = kind.start();
+    let with_password = |password| server.url().replace(backend::PASSWORD, password);
+    let scanner = LeakScanner::start();
+    scanner
+        .exercise_backend(&with_password("wrong-secret"))
+        .await;
+    scanner.assert_no_leaks(&["Misconfigured"]);
     let invalid = redlocks::open(with_password("a/secret"));
-    search.transcript.error(&invalid.unwrap_err());
-    search.check(&["URL"]);
+    scanner.transcript.error(&invalid.unwrap_err());
+    scanner.assert_no_leaks(&["URL"]);
 }
 
 #[tokio::test]
-async fn mysql_and_its_driver_show_no_secret() {
+async fn mysql_and_its_driver_leak_no_secret() {
     let options = MySqlOptions::new().set("innodb_flush_log_at_trx_commit", "2");
     let server = options.start().unwrap();
     let user = "CREATE USER app IDENTIFIED BY 'a/secret'; GRANT ALL ON shop.* TO app";
     server.sql(user).unwrap();
     let url = server.url_for("app", "a%2Fsecret");
-    let driver = record_log_of_the_librarys_thread().await;
-    let search = Search::start();
+    let driver = record_runtime_thread_log().await;
+    let scanner = LeakScanner::start();
 
-    search.transcript.debug(&MySqlStore::open(&url).unwrap());
-    search.use_store(&url).await;
-    search.check(&["innodb_flush_log_at_trx_commit"]);
-    search.use_store(&format!("{url}?ssl-mode=required")).await;
-    search.check(&["TLS"]);
-    // A record of another version contains a token too.
+    scanner.transcript.debug(&MySqlStore::open(&url).unwrap());
+    scanner.exercise_backend(&url).await;
+    scanner.assert_no_leaks(&["innodb_flush_log_at_trx_commit"]);
+    scanner
+        .exercise_backend(&format!("{url}?ssl-mode=required"))
+        .await;
+    scanner.assert_no_leaks(&["TLS"]);
+    // A record in another version's format still contains a token.
     let unknown = "CONCAT('redlocks2 r held,', REPEAT('89abcdef', 5))";
     for (fault, expected) in [
         (
@@ -383,20 +398,21 @@ async fn mysql_and_its_driver_show_no_secret() {
         ("SET GLOBAL read_only = 1", "read-only"),
     ] {
         server.sql(fault).unwrap();
-        search.use_store(&url).await;
-        search.check(&[expected]);
+        scanner.exercise_backend(&url).await;
+        scanner.assert_no_leaks(&[expected]);
     }
 
-    // The driver logs no statements. Otherwise, the search would find the name of this table.
+    // The table is named `secret` so that the leak check fails if the driver logs any statements.
     let server = MySql::start().unwrap();
     let redlock = redlocks::builder(server.url() + "?table=secret").unwrap();
     let redlock = redlock.ttl(TTL).node_timeout(TEST_TIMEOUT).build().unwrap();
     redlock.lock(RESOURCE).await.unwrap().release().await;
-    driver.check(&["sqlx"]);
+    driver.assert_no_secrets(&["sqlx"]);
 }
 
-/// A node on records runs its driver there. The thread records until the process ends.
-async fn record_log_of_the_librarys_thread() -> Transcript {
+/// Captures the log on the library's runtime thread, where a `RecordNode` runs its driver.
+/// Recording continues until the process exits.
+async fn record_runtime_thread_log() -> Transcript {
     let transcript = Transcript::default();
     let on_thread = transcript.clone();
     let record = async move { mem::forget(on_thread.record_log()) };
@@ -405,13 +421,13 @@ async fn record_log_of_the_librarys_thread() -> Transcript {
     transcript
 }
 
-/// Sends every kind of request, and records the results, the events and the log.
-struct Search {
+/// Sends every kind of request and records the results, events and log, to scan them for secrets.
+struct LeakScanner {
     transcript: Transcript,
     _log: DefaultGuard,
 }
 
-impl Search {
+impl LeakScanner {
     fn start() -> Self {
         let transcript = Transcript::default();
         Self {
@@ -421,15 +437,15 @@ impl Search {
     }
 
     #[track_caller]
-    fn check(&self, expected: &[&str]) {
-        self.transcript.check(expected);
+    fn assert_no_leaks(&self, expected: &[&str]) {
+        self.transcript.assert_no_secrets(expected);
     }
 
-    async fn use_url<C: FromUrl>(&self, url: &str) {
-        self.use_node(open::<C>(url)).await;
+    async fn exercise_url<C: FromUrl>(&self, url: &str) {
+        self.exercise_node(open::<C>(url)).await;
     }
 
-    async fn use_node<C: Connection>(&self, node: Node<C>) {
+    async fn exercise_node<C: Connection>(&self, node: Node<C>) {
         let resource = Resource::new(RESOURCE).unwrap();
         if let Err(error) = node.check().await {
             self.transcript.error(&error);
@@ -437,28 +453,29 @@ impl Search {
         if let Err(error) = node.subscribe_to(&resource, None).await {
             self.transcript.error(&error);
         }
-        self.use_cache(&ServerCache::from_node(node.clone())).await;
+        self.exercise_cache(&ServerCache::from_node(node.clone()))
+            .await;
 
         let builder = self.with_settings(Redlock::builder().node(node.clone()));
         self.transcript.debug(&builder);
         let redlock = builder.build().unwrap();
-        self.use_locks(&redlock).await;
-        self.use_lease(&redlock, resource).await;
+        self.exercise_locks(&redlock).await;
+        self.exercise_lease(&redlock, resource).await;
         self.transcript.debug(&(redlock, node));
     }
 
-    /// Uses the node that `redlocks::open` creates.
-    async fn use_store(&self, url: &str) {
+    /// Exercises the node that `redlocks::open` creates for `url`.
+    async fn exercise_backend(&self, url: &str) {
         let builder = self.with_settings(redlocks::builder(url).unwrap());
         self.transcript.debug(&builder);
         let redlock = builder.build().unwrap();
-        self.use_locks(&redlock).await;
-        self.use_lease(&redlock, Resource::new(RESOURCE).unwrap())
+        self.exercise_locks(&redlock).await;
+        self.exercise_lease(&redlock, Resource::new(RESOURCE).unwrap())
             .await;
         self.transcript.debug(&redlock);
     }
 
-    async fn use_cache<C: Connection>(&self, cache: &ServerCache<C>) {
+    async fn exercise_cache<C: Connection>(&self, cache: &ServerCache<C>) {
         let ttl = Ttl::new(TEST_TIMEOUT).unwrap();
         let written = cache.write("key", b"value", ttl).await;
         let read = cache.read("key").await;
@@ -468,16 +485,16 @@ impl Search {
         self.transcript.debug(cache);
     }
 
-    async fn use_locks(&self, redlock: &Redlock) {
+    async fn exercise_locks(&self, redlock: &Redlock) {
         let fenced = redlock.lock(RESOURCE).fenced().try_acquire().await;
         self.transcript.result(&fenced);
         if let Ok(Some(guard)) = fenced {
             self.transcript.debug(&guard.release().await);
         }
-        let several = redlock.lock_all(["{r}a", "{r}b"]);
-        self.transcript.result(&several.try_acquire().await);
+        let multi = redlock.lock_all(["{r}a", "{r}b"]);
+        self.transcript.result(&multi.try_acquire().await);
 
-        // If this call gets the lock, the replies to the following requests contain its token.
+        // If this call acquires the lock, the replies to the requests below contain its token.
         let held = redlock.lock(RESOURCE).try_acquire().await;
         self.transcript.result(&held);
         self.transcript.result(&redlock.inspect(RESOURCE).await);
@@ -486,8 +503,9 @@ impl Search {
         self.transcript.result(&redlock.reset(RESOURCE).await);
     }
 
-    /// A lease sends a token to the server even if no lock can be acquired there.
-    async fn use_lease(&self, redlock: &Redlock, resource: Resource) {
+    /// Extends and releases a made-up lease, which sends a token to the server even if no lock can
+    /// be acquired there.
+    async fn exercise_lease(&self, redlock: &Redlock, resource: Resource) {
         let token = Token::from_bytes("89abcdef".repeat(5).into_bytes()).unwrap();
         let lease = Lease::new(resource, token, Ttl::new(TTL).unwrap());
         let extended = redlock.extend(&lease, TTL).await;
@@ -511,13 +529,13 @@ fn open<C: FromUrl>(url: &str) -> Node<C> {
     with_test_timeouts(Node::open(url).unwrap())
 }
 
-/// Sets timeouts that are long enough for a busy machine.
+/// Sets generous timeouts, so that tests pass on a loaded machine.
 fn with_test_timeouts<C: Connection>(node: Node<C>) -> Node<C> {
     node.connect_timeout(TEST_TIMEOUT)
         .response_timeout(TEST_TIMEOUT)
 }
 
-/// A URL has to escape some of these characters. The search finds both forms.
+/// Includes characters that need percent-encoding in a URL. The leak check detects both forms.
 const PASSWORD: &str = "a/secret@:#";
 const RESOURCE: &str = "r";
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,4 +1,5 @@
-//! TLS, logins, idle connections, and the defaults of a session.
+//! Verifies TLS, handshakes, idle connections and session defaults against a real MySQL or MariaDB
+//! server.
 
 use std::time::{Instant, SystemTime};
 
@@ -7,14 +8,16 @@ use redlocks::node::{FailureKind, LockNode, Vote};
 use redlocks_tests::mysql::{MySql, MySqlOptions};
 use tokio::time::sleep;
 
-use crate::support::{LONG, MS, acquire, begin_with, key_of, open, redlock, user_with, wait_until};
+use crate::support::{
+    LONG, MS, acquire, begin_with, create_user, key_literal, open, redlock, wait_until,
+};
 
 #[tokio::test]
-async fn tls_checks_the_authority_of_the_server() {
+async fn tls_verifies_server_certificate_against_ca() {
     let [server, other] = [(); 2].map(|()| MySqlOptions::new().tls().start().unwrap());
-    let url = user_with(&server, "ALL");
-    let trusting = |authority: &MySql| {
-        let file = authority.certificate().unwrap().display();
+    let url = create_user(&server, "ALL");
+    let trusting = |ca: &MySql| {
+        let file = ca.certificate().unwrap().display();
         format!("{url}?ssl-mode=verify_identity&ssl-ca={file}")
     };
     for url in [
@@ -38,7 +41,7 @@ async fn tls_checks_the_authority_of_the_server() {
 }
 
 #[tokio::test]
-async fn a_url_that_demands_tls_sends_nothing_in_plain_text() {
+async fn required_tls_sends_nothing_in_plaintext() {
     let server = MySql::start().unwrap();
     let proxy = server.proxy().unwrap();
     for mode in ["required", "verify_ca", "verify_identity"] {
@@ -50,9 +53,9 @@ async fn a_url_that_demands_tls_sends_nothing_in_plain_text() {
     assert_eq!(proxy.traffic().requests.arrived, 0);
 }
 
-/// The server would block the host after 100 of them.
+/// The server blocks a host after 100 aborted handshakes.
 #[tokio::test]
-async fn few_logins_are_broken_off_because_of_tls() {
+async fn tls_failures_reconnect_with_backoff() {
     let plain = MySql::start().unwrap();
     let encrypted = MySqlOptions::new().tls().start().unwrap();
     for (server, parameters) in [
@@ -70,36 +73,40 @@ async fn few_logins_are_broken_off_because_of_tls() {
             let text = error.to_string();
             assert!(text.contains(&first.to_string()), "{error}");
             assert_ne!(error.kind().is_permanent(), text.contains("to reconnect"));
-            // Longer than the pause after any other error.
+            // Wait longer than the reconnect delay that follows any other error.
             sleep(110 * MS).await;
         }
         let allowed = [0, 1, 5, 21, 85].map(|seconds| seconds * 1000 * MS);
         let allowed = allowed.iter().filter(|time| **time <= start.elapsed());
-        let logins = proxy.traffic().connections;
-        assert!(logins <= allowed.count() as u64, "{parameters}: {logins}");
+        let handshakes = proxy.traffic().connections;
+        assert!(
+            handshakes <= allowed.count() as u64,
+            "{parameters}: {handshakes}"
+        );
     }
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn no_login_to_a_frozen_server_is_broken_off() {
+async fn handshakes_with_frozen_server_are_not_aborted() {
     let mut server = MySql::start().unwrap();
-    let broken_logins = |server: &MySql| server.sql("SHOW STATUS LIKE 'Aborted_connects'").unwrap();
-    let before = broken_logins(&server);
+    let aborted_connects =
+        |server: &MySql| server.sql("SHOW STATUS LIKE 'Aborted_connects'").unwrap();
+    let before = aborted_connects(&server);
     let node = open(&server.url());
-    server.stop();
+    server.suspend();
     let connects = (0..20).map(|_| node.connect().unwrap());
     for result in join_all(connects).await {
         assert_eq!(result.unwrap_err().kind(), FailureKind::TimedOut);
     }
     server.resume();
-    let is_back = async || acquire(&node, "r", "mine").await.is_ok();
-    wait_until("the node votes again", is_back).await;
-    assert_eq!(broken_logins(&server), before);
+    let has_recovered = async || acquire(&node, "r", "mine").await.is_ok();
+    wait_until("the node recovers", has_recovered).await;
+    assert_eq!(aborted_connects(&server), before);
 }
 
 #[tokio::test]
-async fn a_request_succeeds_after_the_server_has_closed_idle_connections() {
+async fn node_reconnects_after_server_closes_idle_connections() {
     let server = MySql::start().unwrap();
     let node = open(&server.url());
     server.sql("SET GLOBAL wait_timeout = 2").unwrap();
@@ -111,7 +118,7 @@ async fn a_request_succeeds_after_the_server_has_closed_idle_connections() {
 }
 
 #[tokio::test]
-async fn the_defaults_of_the_server_do_not_matter() {
+async fn locks_work_with_unusual_session_defaults() {
     let server = MySql::start().unwrap();
     let mode = match server.is_mariadb() {
         true => "ANSI,NO_BACKSLASH_ESCAPES,EMPTY_STRING_IS_NULL",
@@ -123,7 +130,7 @@ async fn the_defaults_of_the_server_do_not_matter() {
         SET GLOBAL TRANSACTION ISOLATION LEVEL READ UNCOMMITTED"
     );
     server.sql(&defaults).unwrap();
-    // The driver would set the time zone to UTC.
+    // Without this parameter, the driver would set the time zone to UTC.
     let url = server.url() + "?timezone=-11:00";
     let [here, there] = [redlock(&url), redlock(&url)];
 
@@ -137,7 +144,7 @@ async fn the_defaults_of_the_server_do_not_matter() {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap();
     assert!(now.as_micros().abs_diff(fence.into()) < LONG.as_micros());
 
-    let delete = format!("DELETE FROM redlocks WHERE id = {}", key_of("a"));
+    let delete = format!("DELETE FROM redlocks WHERE id = {}", key_literal("a"));
     let uncommitted = begin_with(&server, &delete).await;
     assert!(there.is_locked("a").await.unwrap());
     drop(uncommitted);

@@ -1,4 +1,5 @@
-//! A server or a login that cannot be used gives a clear error, and nothing is written.
+//! Verifies that a misconfigured server or account produces a clear error and no writes, against a
+//! real MySQL or MariaDB server.
 
 use redlocks::{
     node::{FailureKind, LockNode, NodeError, Vote},
@@ -6,7 +7,7 @@ use redlocks::{
 };
 use redlocks_tests::mysql::MySql;
 
-use crate::support::{acquire, create_table, open, resource, user_with};
+use crate::support::{acquire, create_table, create_user, open, resource};
 
 #[track_caller]
 fn assert_error(error: &NodeError, kind: FailureKind, phrase: &str) {
@@ -20,9 +21,9 @@ async fn assert_misconfigured(url: &str, phrase: &str) {
 }
 
 #[tokio::test]
-async fn a_wrong_password_or_database_is_named() {
+async fn auth_failure_and_unknown_database_are_reported() {
     let server = MySql::start().unwrap();
-    user_with(&server, "ALL");
+    create_user(&server, "ALL");
     assert_misconfigured(
         &server.url_for("app", "wrong"),
         "Access denied for user 'app'",
@@ -33,29 +34,29 @@ async fn a_wrong_password_or_database_is_named() {
 }
 
 #[tokio::test]
-async fn each_missing_privilege_is_named_and_create_is_needed_only_once() {
+async fn missing_privileges_are_named_and_create_is_only_needed_for_setup() {
     let server = MySql::start().unwrap();
     let needed = ["SELECT", "INSERT", "UPDATE", "DELETE"];
-    assert_misconfigured(&user_with(&server, &needed.join(",")), "grant CREATE").await;
+    assert_misconfigured(&create_user(&server, &needed.join(",")), "grant CREATE").await;
     assert_eq!(server.sql("SHOW TABLES").unwrap(), "");
 
     create_table(&server, &server.url());
     for missing in needed {
         let others: Vec<_> = needed.into_iter().filter(|&name| name != missing).collect();
-        assert_misconfigured(&user_with(&server, &others.join(",")), missing).await;
+        assert_misconfigured(&create_user(&server, &others.join(",")), missing).await;
         assert_eq!(server.sql("SELECT * FROM redlocks").unwrap(), "");
     }
 
-    let node = open(&user_with(&server, &needed.join(",")));
+    let node = open(&create_user(&server, &needed.join(",")));
     assert_eq!(acquire(&node, "r", "mine").await.unwrap(), Vote::granted());
 }
 
 #[tokio::test]
-async fn a_foreign_table_is_not_changed() {
+async fn table_with_unexpected_columns_is_not_modified() {
     let server = MySql::start().unwrap();
     for columns in [
         "a INT, b TEXT, c INT",
-        // Without the key, two clients could both insert a lock.
+        // Without a primary key, two clients could insert the same lock.
         "id VARBINARY(64), data LONGBLOB, keep_until BIGINT",
         "id VARCHAR(64) PRIMARY KEY, data TEXT, keep_until BIGINT",
     ] {
@@ -69,16 +70,16 @@ async fn a_foreign_table_is_not_changed() {
     }
 }
 
-/// The server itself would let an administrator write, and anyone read.
+/// The node has to enforce this, since the server still lets administrators write and anyone read.
 #[tokio::test]
-async fn a_read_only_server_answers_no_request() {
+async fn read_only_server_fails_reads_and_writes() {
     let server = MySql::start().unwrap();
-    let urls = [server.url(), user_with(&server, "ALL")];
+    let urls = [server.url(), create_user(&server, "ALL")];
     let open_all = || urls.each_ref().map(|url| open(url));
     let assert_rejected = async |nodes: &[RecordNode]| {
         for node in nodes {
             for error in [
-                // This one would be refused, and so write nothing.
+                // This request wouldn't write anything, because the lock is held.
                 acquire(node, "held", "theirs").await.unwrap_err(),
                 acquire(node, "free", "theirs").await.unwrap_err(),
                 node.inspect(&resource("held")).await.unwrap_err(),

@@ -1,12 +1,13 @@
-//! Tests that concern only MariaDB and MySQL. Those that run on each store are in `tests/stores`.
+//! Verifies MySQL- and MariaDB-specific behavior against real servers. Tests that apply to every
+//! backend are in `tests/backends`.
 //!
-//! | module | subject |
+//! | Module | Covers |
 //! |---|---|
-//! | `connections` | TLS, logins, idle connections, and the defaults of a session |
-//! | `errors` | privileges, foreign tables and read-only servers |
-//! | `table` | creating and sweeping the table, row locks, and risks |
+//! | `connections` | TLS, handshakes, idle connections and session defaults |
+//! | `errors` | Authentication, privileges, incompatible tables and read-only servers |
+//! | `table` | Table creation, sweeping, row locks and unsafe server settings |
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod connections;
 mod errors;

@@ -1,4 +1,4 @@
-//! Nodes, connections, and waiting for conditions.
+//! Helpers for setting up MySQL nodes, users, tables and transactions.
 
 use redlock_testkit::NodeExt;
 use redlocks::{
@@ -9,7 +9,7 @@ use redlocks::{
 };
 use redlocks_tests::{backend::PASSWORD, mysql::MySql};
 pub(crate) use redlocks_tests::{
-    mysql::key_of,
+    mysql::key_literal,
     timeouts::{HOUR, LONG, MS, builder, wait_until},
 };
 use sqlx::{Connection, Executor, MySqlConnection};
@@ -18,7 +18,7 @@ pub(crate) fn open(url: &str) -> RecordNode {
     RecordNode::new(MySqlStore::open(url).unwrap())
 }
 
-/// A client with its own connections, as another process would have.
+/// Returns a client with its own connections, standing in for a separate process.
 pub(crate) fn redlock(url: &str) -> Redlock {
     builder().node(open(url)).build().unwrap()
 }
@@ -27,7 +27,7 @@ pub(crate) fn resource(name: &str) -> Resource {
     Resource::new(name).unwrap()
 }
 
-/// Sends an acquire for an hour.
+/// Sends an acquire request with a one-hour TTL.
 pub(crate) async fn acquire(
     node: &RecordNode,
     name: &str,
@@ -38,14 +38,14 @@ pub(crate) async fn acquire(
         .await
 }
 
-/// Creates the table of this URL, as an administrator would.
+/// Creates the lock table for `url`, as an administrator would.
 pub(crate) fn create_table(server: &MySql, url: &str) {
     let store = MySqlStore::open(url).unwrap();
     server.sql(&store.setup_sql()).unwrap();
 }
 
-/// Creates the user `app` with these privileges on the database, and returns its URL.
-pub(crate) fn user_with(server: &MySql, privileges: &str) -> String {
+/// Creates the user `app` with the given database privileges and returns its URL.
+pub(crate) fn create_user(server: &MySql, privileges: &str) -> String {
     let sql = format!(
         "DROP USER IF EXISTS app; CREATE USER app IDENTIFIED BY '{PASSWORD}';
         GRANT {privileges} ON shop.* TO app"
@@ -54,7 +54,7 @@ pub(crate) fn user_with(server: &MySql, privileges: &str) -> String {
     server.url_for("app", PASSWORD)
 }
 
-/// Runs statements in a transaction, and leaves it open.
+/// Runs `sql` in a new transaction and leaves the transaction open.
 pub(crate) async fn begin_with(server: &MySql, sql: &str) -> MySqlConnection {
     let mut connection = MySqlConnection::connect(&server.url()).await.unwrap();
     connection.execute(&*format!("BEGIN; {sql}")).await.unwrap();

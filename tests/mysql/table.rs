@@ -1,4 +1,5 @@
-//! Creating and sweeping the table, rows that others have locked, and the risks of a server.
+//! Verifies table creation, sweeping, row lock handling and the detection of unsafe settings
+//! against a real MySQL or MariaDB server.
 
 use futures::{
     TryStreamExt,
@@ -13,7 +14,7 @@ use redlocks_tests::mysql::{MySql, MySqlOptions};
 use tokio::select;
 
 use crate::support::{
-    acquire, begin_with, create_table, key_of, open, redlock, resource, wait_until,
+    acquire, begin_with, create_table, key_literal, open, redlock, resource, wait_until,
 };
 
 #[tokio::test]
@@ -40,7 +41,7 @@ async fn reading_creates_and_writes_nothing() {
 }
 
 #[tokio::test]
-async fn many_first_locks_create_the_table_and_one_is_granted() {
+async fn concurrent_first_acquires_create_table_and_one_wins() {
     let server = MySql::start().unwrap();
     // The second name is a reserved word.
     for table in ["redlocks", "lock", "t3"] {
@@ -57,12 +58,12 @@ async fn many_first_locks_create_the_table_and_one_is_granted() {
     assert_eq!(server.sql("SHOW TABLES").unwrap(), "lock\nredlocks\nt3");
 }
 
-/// A sweep that waited for a row would keep its locks on other rows, and on the gaps between them.
+/// If the sweep waited for the row, it would hold its other row and gap locks in the meantime.
 #[tokio::test]
-async fn the_sweep_deletes_old_rows_and_skips_a_locked_one() {
+async fn sweep_deletes_old_rows_and_skips_locked_row() {
     let server = MySql::start().unwrap();
     create_table(&server, &server.url());
-    // This is more than one batch.
+    // Insert more rows than fit in one batch.
     let rows: Vec<_> = (0..300)
         .map(|number| format!("('old{number}', 'x', 0)"))
         .collect();
@@ -78,10 +79,10 @@ async fn the_sweep_deletes_old_rows_and_skips_a_locked_one() {
 }
 
 #[tokio::test]
-async fn the_sweep_works_with_safe_updates() {
+async fn sweep_works_with_sql_safe_updates() {
     let server = MySql::start().unwrap();
     create_table(&server, &server.url());
-    // MariaDB would accept the deletion of a single row.
+    // Use two rows, because MariaDB allows a single-row delete regardless.
     let old = "INSERT INTO redlocks VALUES ('a', 'x', 0), ('b', 'x', 0);
         SET GLOBAL sql_safe_updates = 1";
     server.sql(old).unwrap();
@@ -90,12 +91,12 @@ async fn the_sweep_works_with_safe_updates() {
     assert_eq!(connection.sweep(10).await.unwrap(), 2);
 }
 
-/// A snapshot keeps deleted rows in the index, so each search of the sweep takes long.
+/// An open snapshot keeps deleted rows in the index, which slows down every scan the sweep makes.
 #[tokio::test]
-async fn no_release_waits_for_a_sweep_beside_a_long_snapshot() {
+async fn sweep_does_not_block_releases_during_long_snapshot() {
     let server = MySql::start().unwrap();
     let redlock = redlock(&server.url());
-    // The search ends at the row that expires first, and locks it for a moment.
+    // The scan stops at the row that expires first, and locks it briefly.
     let _first = redlock.lock("first").await.unwrap();
     let lock = |number: u32| redlock.lock(number.to_string()).into_future();
     let guards = try_join_all((0..50).map(lock)).await.unwrap();
@@ -134,17 +135,17 @@ async fn no_release_waits_for_a_sweep_beside_a_long_snapshot() {
 }
 
 #[tokio::test]
-async fn a_locked_row_does_not_delay_other_names() {
+async fn locked_row_does_not_delay_other_resources() {
     let server = MySql::start().unwrap();
     let node = open(&server.url());
     acquire(&node, "locked", "mine").await.unwrap();
     let lock = format!(
         "SELECT * FROM redlocks WHERE id = {} FOR UPDATE",
-        key_of("locked")
+        key_literal("locked")
     );
     let _transaction = begin_with(&server, &lock).await;
 
-    // Each attempt waits for the row, and then fails.
+    // Each attempt blocks on the row and eventually fails.
     let blocked = async {
         loop {
             node.reset(&resource("locked")).await.unwrap_err();
@@ -161,17 +162,17 @@ async fn a_locked_row_does_not_delay_other_names() {
             Vote::granted()
         );
         assert!(node.reset(&resource("other")).await.unwrap().is_some());
-        // Each attempt has a new connection.
+        // Each attempt uses a new connection, so the same ID means it's still the same attempt.
         !before.is_empty() && waiting() == before
     };
     select! {
         () = blocked => {}
-        () = wait_until("another name is served during one attempt", other_name) => {}
+        () = wait_until("another resource is served while an attempt is blocked", other_name) => {}
     }
 }
 
 #[tokio::test]
-async fn unsafe_settings_are_risks_that_a_strict_node_rejects() {
+async fn unsafe_settings_are_reported_and_strict_mode_rejects_them() {
     let options = MySqlOptions::new()
         .set("log_bin", "binlog")
         .set("sync_binlog", "1");

@@ -1,4 +1,5 @@
-//! The node must not surprise an administrator: replication, restores and superusers.
+//! Verifies that the node coexists with routine administration of a real PostgreSQL server: logical
+//! replication, restores, privilege changes and superuser connections.
 
 use std::sync::{Arc, Mutex};
 
@@ -16,7 +17,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn no_table_is_created_that_a_publication_would_include() {
+async fn table_is_not_auto_created_if_a_publication_would_include_it() {
     for (schema, tables) in [
         ("redlocks", "ALL TABLES"),
         ("public", "TABLES IN SCHEMA public"),
@@ -39,7 +40,7 @@ async fn no_table_is_created_that_a_publication_would_include() {
 }
 
 #[tokio::test]
-async fn clients_write_nothing_during_a_restore_and_recover_after_it() {
+async fn requests_fail_during_restore_and_recover_afterward() {
     let server = Postgres::start().unwrap();
     let nodes = [(); 3].map(|()| open(&server.url()));
     for node in &nodes {
@@ -56,7 +57,7 @@ async fn clients_write_nothing_during_a_restore_and_recover_after_it() {
     };
     run("pg_dump", &["--format=custom", "--file=dump"]);
     server.sql("DROP SCHEMA redlocks CASCADE").unwrap();
-    // Before each section, one more client sends its first request since the removal.
+    // Before each section, one more client sends its first request since the schema was dropped.
     for (index, section) in ["pre-data", "data", "post-data"].into_iter().enumerate() {
         for node in &nodes[..=index] {
             let error = node
@@ -77,7 +78,7 @@ async fn clients_write_nothing_during_a_restore_and_recover_after_it() {
 }
 
 #[tokio::test]
-async fn privileges_that_disappear_count_as_an_outage() {
+async fn revoked_privileges_count_as_an_outage() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url_for("app", "secret"));
     server.sql(&node.setup_sql()).unwrap();
@@ -91,14 +92,14 @@ async fn privileges_that_disappear_count_as_an_outage() {
 }
 
 #[tokio::test]
-async fn a_superuser_can_refuse_code_that_an_ordinary_role_controls() {
+async fn superuser_can_reject_code_controlled_by_untrusted_role() {
     let server = Postgres::start().unwrap();
     let roles =
         "CREATE USER app PASSWORD 'secret'; CREATE USER admin PASSWORD 'secret' IN ROLE postgres";
     server.sql(roles).unwrap();
     let name = resource("r");
     let open = |url: &str| with_test_timeouts(config(url).reject_untrusted_roles());
-    for (change, right) in [
+    for (change, privilege) in [
         ("ALTER SCHEMA redlocks OWNER TO app", "ownership"),
         (
             "ALTER TABLE redlocks.locks OWNER TO app; REVOKE ALL ON redlocks.locks FROM app",
@@ -119,14 +120,17 @@ async fn a_superuser_can_refuse_code_that_an_ordinary_role_controls() {
     ] {
         open(&server.url()).notify(&name).await.unwrap();
         server.sql(change).unwrap();
-        // A routine can undo `SET ROLE`, and can use it.
+        // `SET ROLE` offers no protection, because a routine can undo it or call it itself.
         let as_app = format!("{}?options=-crole%3Dapp", server.url());
         for url in [server.url(), as_app, server.url_for("admin", "secret")] {
             let error = open(&url).inspect(&name).await.expect_err(change);
             assert_eq!(error.kind(), FailureKind::Misconfigured);
             let error = error.to_string();
             assert!(error.contains(r#"the role "app" can change"#), "{error}");
-            assert!(error.contains(&format!("revoke its {right}")), "{error}");
+            assert!(
+                error.contains(&format!("revoke its {privilege}")),
+                "{error}"
+            );
         }
         server.sql("DROP SCHEMA redlocks CASCADE").unwrap();
     }
@@ -140,7 +144,7 @@ async fn a_superuser_can_refuse_code_that_an_ordinary_role_controls() {
 }
 
 #[tokio::test]
-async fn a_superuser_keeps_its_lock_after_a_grant_and_warns_once() {
+async fn superuser_keeps_lock_and_warns_once_after_unsafe_sql_grant() {
     for new_node in URL_AND_POOL {
         let mut server = Postgres::start().unwrap();
         let node = new_node(&server.url());
@@ -153,8 +157,8 @@ async fn a_superuser_keeps_its_lock_after_a_grant_and_warns_once() {
         for _ in 0..2 {
             server.kill();
             server.restart().unwrap();
-            let answers = async || node.inspect(&resource("r")).await.is_ok();
-            wait_until("the node has reconnected", answers).await;
+            let responds = async || node.inspect(&resource("r")).await.is_ok();
+            wait_until("the node has reconnected", responds).await;
             guard.extend(HOUR).await.unwrap();
         }
         let warnings = warnings.0.lock().unwrap();
@@ -166,7 +170,7 @@ async fn a_superuser_keeps_its_lock_after_a_grant_and_warns_once() {
 }
 
 #[tokio::test]
-async fn a_database_that_is_dropped_and_created_counts_as_new() {
+async fn recreated_database_is_treated_as_new() {
     for new_node in URL_AND_POOL {
         let server = Postgres::start().unwrap();
         let url = server.url();
@@ -174,8 +178,8 @@ async fn a_database_that_is_dropped_and_created_counts_as_new() {
         let node = new_node(&format!("{address}/shop"));
         for holder in ["first", "second"] {
             server.sql("CREATE DATABASE shop").unwrap();
-            let answers = async || node.inspect(&resource("r")).await.is_ok();
-            wait_until("the node has connected", answers).await;
+            let responds = async || node.inspect(&resource("r")).await.is_ok();
+            wait_until("the node has connected", responds).await;
             assert_eq!(acquire(&node, "r", holder).await, Vote::granted());
             server.sql("DROP DATABASE shop WITH (FORCE)").unwrap();
         }
@@ -183,7 +187,7 @@ async fn a_database_that_is_dropped_and_created_counts_as_new() {
 }
 
 #[tokio::test]
-async fn a_restarted_server_still_has_the_same_database() {
+async fn dropped_schema_is_detected_across_server_restart() {
     let mut server = Postgres::start().unwrap();
     let node = open(&server.url());
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
@@ -195,7 +199,7 @@ async fn a_restarted_server_still_has_the_same_database() {
 }
 
 #[tokio::test]
-async fn a_role_needs_no_access_to_the_system_identifier() {
+async fn role_needs_no_access_to_system_identifier() {
     let server = Postgres::start().unwrap();
     let setup = "REVOKE EXECUTE ON FUNCTION pg_control_system() FROM PUBLIC; \
         CREATE ROLE app LOGIN PASSWORD 'secret'; GRANT CREATE ON DATABASE postgres TO app";
@@ -208,7 +212,7 @@ const URL_AND_POOL: [fn(&str) -> PostgresNode; 2] = [open, |url| {
     with_test_timeouts(sqlx::PgPool::connect_lazy(url).unwrap())
 }];
 
-/// Collects the warnings about roles.
+/// Collects `untrusted_role` warnings.
 #[derive(Clone, Debug, Default)]
 struct Warnings(Arc<Mutex<Vec<String>>>);
 

@@ -1,4 +1,5 @@
-//! A notification reaches only the processes that wait for it.
+//! Verifies, against a real PostgreSQL server, that notifications only reach the processes waiting
+//! for them, that subscriptions are cheap, and that `LISTEN` failures are reported.
 
 use std::time::Instant;
 
@@ -20,7 +21,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn a_follower_receives_nothing_while_another_lock_is_busy() {
+async fn follower_receives_no_notifications_for_other_locks() {
     let server = Postgres::start().unwrap();
     let proxy = server.proxy().unwrap();
     let follower = with_test_timeouts(config(&server.url()).subscribe_with(config(&proxy.url())));
@@ -34,17 +35,17 @@ async fn a_follower_receives_nothing_while_another_lock_is_busy() {
         node.notify(&resource("busy")).await.unwrap();
         next(&mut busy).await;
     }
-    // Notifications arrive in order, so the others would have come before this one.
+    // Notifications arrive in order, so any for the other lock would precede this one.
     node.notify(&resource("leader")).await.unwrap();
     next(&mut election).await;
-    // A notification has about 100 bytes. The check of the connection has fewer, every two seconds.
+    // A notification is about 100 bytes. The health check is smaller and runs every two seconds.
     let expected = 1000 + 50 * start.elapsed().as_secs();
     let received = proxy.traffic().replies.arrived - before;
     assert!(received <= expected, "{received} bytes");
 }
 
 #[tokio::test]
-async fn each_hand_over_reaches_its_ticket_and_ten_a_second_reach_all_waiters() {
+async fn handoffs_always_notify_next_waiter_but_broadcasts_are_rate_limited() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     let name = resource("r");
@@ -70,21 +71,24 @@ async fn each_hand_over_reaches_its_ticket_and_ten_a_second_reach_all_waiters() 
         );
         node.release(&name, &token("waiter")).await.unwrap();
     }
-    let most = 1 + start.elapsed().as_millis() / 100;
-    // A release without a queue always reaches all.
+    let max_broadcasts = 1 + start.elapsed().as_millis() / 100;
+    // With an empty queue, a release is always broadcast.
     node.notify(&name).await.unwrap();
-    let mut announced = 0;
+    let mut broadcasts = 0;
     while next(&mut other).await.is_some() {
-        announced += 1;
+        broadcasts += 1;
     }
-    assert!((1..=most).contains(&announced), "{announced} of {most}");
+    assert!(
+        (1..=max_broadcasts).contains(&broadcasts),
+        "{broadcasts} of {max_broadcasts}"
+    );
 }
 
 #[tokio::test]
-async fn a_thousand_subscriptions_share_statements_and_leave_their_channels() {
-    let server = with_statistics("all");
+async fn subscriptions_are_batched_and_unlisten_on_drop() {
+    let server = start_with_statistics("all");
     let node = open(&server.url());
-    let _keeps_the_connection = subscribe(&node, "other", 0).await;
+    let _keep_alive = subscribe(&node, "other", 0).await;
     let request = |id| SubscribeRequest::new(resource("r"), Some(id));
     let requests: Vec<_> = (0..1000).map(request).collect();
     let subscriptions = try_join_all(requests.iter().map(|request| node.subscribe(request)));
@@ -94,13 +98,13 @@ async fn a_thousand_subscriptions_share_statements_and_leave_their_channels() {
     let statements = calls(&server, "DO %redlocks.listen%");
     assert!((2..200).contains(&statements), "{statements}");
     drop(subscriptions);
-    let are_left = async || calls(&server, "UNLISTEN redlocks%") == 1001;
-    wait_until("the channels are left", are_left).await;
+    let are_unsubscribed = async || calls(&server, "UNLISTEN redlocks%") == 1001;
+    wait_until("the channels are unsubscribed", are_unsubscribed).await;
 }
 
 #[tokio::test]
-async fn subscriptions_do_not_fill_the_statistics_of_statements() {
-    let server = with_statistics("top");
+async fn subscriptions_do_not_flood_pg_stat_statements() {
+    let server = start_with_statistics("top");
     let node = open(&server.url());
     for id in 0..100 {
         drop(subscribe(&node, "r", id).await);
@@ -108,12 +112,12 @@ async fn subscriptions_do_not_fill_the_statistics_of_statements() {
     let entries = server
         .sql("SELECT count(*) FROM pg_stat_statements")
         .unwrap();
-    // Most of them have created the table and its routines.
+    // Most of the entries come from creating the table and its routines.
     assert!(entries.parse::<u32>().unwrap() < 100, "{entries}");
 }
 
 #[tokio::test]
-async fn a_failed_listen_causes_a_warning_with_the_cause() {
+async fn failed_listen_warns_with_the_cause() {
     let server = Postgres::start().unwrap();
     let holder = open(&server.url());
     assert_eq!(acquire(&holder, "r", "holder").await, Vote::granted());
@@ -176,7 +180,7 @@ impl Observer for NotificationWarnings {
     }
 }
 
-fn with_statistics(track: &str) -> Postgres {
+fn start_with_statistics(track: &str) -> Postgres {
     let options = PostgresOptions::new()
         .set("shared_preload_libraries", "pg_stat_statements")
         .set("pg_stat_statements.track", track);
@@ -185,7 +189,7 @@ fn with_statistics(track: &str) -> Postgres {
     server
 }
 
-/// How often statements with this pattern have run.
+/// Returns how many times statements matching the `LIKE` pattern have run.
 fn calls(server: &Postgres, pattern: &str) -> u32 {
     let sql = format!(
         "SELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query LIKE '{pattern}'"
@@ -200,7 +204,7 @@ async fn subscribe(node: &impl LockNode, name: &str, ticket_id: u32) -> Notifica
     node.subscribe(&request).await.unwrap()
 }
 
-/// Waits for a notification, and returns its ticket.
+/// Waits for the next notification and returns its ticket.
 async fn next(notifications: &mut Notifications) -> Option<Ticket> {
     timeout(LONG, notifications.next())
         .await

@@ -1,4 +1,5 @@
-//! Slow disks and synchronous standbys.
+//! Verifies commit batching and durability against a real PostgreSQL server with a slow disk or an
+//! unavailable synchronous standby.
 
 use std::collections::HashSet;
 
@@ -16,8 +17,8 @@ use crate::support::{
     LONG, MS, acquire, config, connect, hour, open, resource, token, wait_until, with_test_timeouts,
 };
 
-/// A server on which each durable commit takes 5 ms, and which has the table.
-fn slow_disk() -> Postgres {
+/// Starts a server on which each durable commit takes 5 ms, and creates the lock table.
+fn start_with_slow_disk() -> Postgres {
     let options = PostgresOptions::new()
         .set("commit_delay", "5000")
         .set("commit_siblings", "0");
@@ -26,37 +27,42 @@ fn slow_disk() -> Postgres {
     server
 }
 
-/// Makes all durable commits wait for a standby that does not exist.
-pub(crate) async fn lose_the_standby(server: &Postgres) {
+/// Makes every durable commit wait for a standby that doesn't exist.
+pub(crate) async fn require_missing_standby(server: &Postgres) {
     server.set("synchronous_standby_names", "absent").unwrap();
-    // The setting takes effect a moment after it is shown.
+    // The server reports the new setting slightly before it takes effect.
     let client = connect(server).await;
     let writer = tokio::spawn(async move {
         let write = "SELECT pg_logical_emit_message(true, '', '')";
         while client.batch_execute(write).await.is_ok() {}
     });
-    wait_until("commits wait", async || waiting(server) == 1).await;
+    wait_until("commits block", async || blocked_commits(server) == 1).await;
     server
-        .sql(&format!("SELECT pg_terminate_backend(pid) {WAITING}"))
+        .sql(&format!(
+            "SELECT pg_terminate_backend(pid) {BLOCKED_COMMITS}"
+        ))
         .unwrap();
     writer.await.unwrap();
-    wait_until("no commit waits", async || waiting(server) == 0).await;
+    wait_until("no commit is blocked", async || {
+        blocked_commits(server) == 0
+    })
+    .await;
 }
 
-pub(crate) const WAITING: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+pub(crate) const BLOCKED_COMMITS: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
 
-/// How many server processes wait for a standby.
-pub(crate) fn waiting(server: &Postgres) -> usize {
+/// Returns the number of server processes waiting for a standby.
+pub(crate) fn blocked_commits(server: &Postgres) -> usize {
     server
-        .sql(&format!("SELECT pid {WAITING}"))
+        .sql(&format!("SELECT pid {BLOCKED_COMMITS}"))
         .unwrap()
         .lines()
         .count()
 }
 
 #[tokio::test]
-async fn requests_that_wait_together_share_a_commit() {
-    let server = slow_disk();
+async fn concurrent_requests_share_a_commit() {
+    let server = start_with_slow_disk();
     let node = open(&server.url());
     let mine = token("mine");
     for number in 0..63 {
@@ -81,7 +87,7 @@ async fn requests_that_wait_together_share_a_commit() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn five_thousand_locks_are_held_on_a_slow_disk() {
-    let server = slow_disk();
+    let server = start_with_slow_disk();
     let ttl = 40_000 * MS;
     let builder = Redlock::builder().node(open(&server.url()));
     let redlock = builder.ttl(ttl).timeout(LONG).build().unwrap();
@@ -97,15 +103,18 @@ async fn five_thousand_locks_are_held_on_a_slow_disk() {
     assert_eq!(held.unwrap(), "5000");
 }
 
-/// Checks that a request waits for the standby, and does not count if that wait is cancelled.
+/// Asserts that `request` waits for the standby, and fails if that wait is cancelled.
 async fn assert_waits_and_fails(
     server: &Postgres,
     request: impl Future<Output = Result<Vote, NodeError>>,
 ) {
     let (vote, ()) = join!(request, async {
-        wait_until("the commit waits", async || waiting(server) == 1).await;
+        wait_until("the commit is blocked", async || {
+            blocked_commits(server) == 1
+        })
+        .await;
         server
-            .sql(&format!("SELECT pg_cancel_backend(pid) {WAITING}"))
+            .sql(&format!("SELECT pg_cancel_backend(pid) {BLOCKED_COMMITS}"))
             .unwrap();
     });
     let error = vote.unwrap_err();
@@ -114,7 +123,7 @@ async fn assert_waits_and_fails(
 }
 
 #[tokio::test]
-async fn grants_renewals_and_fences_wait_for_the_standby_and_a_cancelled_wait_does_not_count() {
+async fn acquire_extend_and_fencing_wait_for_standby_and_fail_if_cancelled() {
     let server = PostgresOptions::new()
         .set("client_min_messages", "error")
         .start()
@@ -123,7 +132,7 @@ async fn grants_renewals_and_fences_wait_for_the_standby_and_a_cancelled_wait_do
     let name = resource("r");
     let mine = token("mine");
     assert_eq!(acquire(&node, "released", "mine").await, Vote::granted());
-    lose_the_standby(&server).await;
+    require_missing_standby(&server).await;
 
     let vote = node.release_and_notify(resource("released"), &mine).await;
     assert_eq!(vote.unwrap(), Vote::granted());
@@ -135,29 +144,32 @@ async fn grants_renewals_and_fences_wait_for_the_standby_and_a_cancelled_wait_do
 }
 
 #[tokio::test]
-async fn a_strict_node_stays_durable_if_the_setting_changes() {
+async fn strict_node_stays_durable_if_synchronous_commit_is_turned_off() {
     let server = Postgres::start().unwrap();
     let node = with_test_timeouts(config(&server.url()).strict());
     assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
-    lose_the_standby(&server).await;
+    require_missing_standby(&server).await;
     server.set("synchronous_commit", "off").unwrap();
     assert_waits_and_fails(&server, node.acquire(resource("r"), &token("mine"), hour())).await;
 }
 
 #[tokio::test]
-async fn a_release_in_the_same_statement_does_not_make_a_grant_less_durable() {
+async fn acquire_batched_with_release_stays_durable() {
     let server = Postgres::start().unwrap();
     assert_eq!(
         acquire(&open(&server.url()), "released", "mine").await,
         Vote::granted()
     );
-    lose_the_standby(&server).await;
+    require_missing_standby(&server).await;
     let client = connect(&server).await;
     let sql = r#"CALL redlocks.locks_v1_run('[
         {"op": "acquire", "names": ["r"], "token": "mine", "millis": 1000},
         {"op": "release", "names": ["released"], "token": "mine"}]', NULL)"#;
     tokio::spawn(async move { client.batch_execute(sql).await });
-    wait_until("the commit waits", async || waiting(&server) == 1).await;
+    wait_until("the commit is blocked", async || {
+        blocked_commits(&server) == 1
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -169,16 +181,16 @@ async fn clients_do_not_pile_up_server_processes_while_the_standby_is_down() {
         ALTER ROLE app SET role = programs;
         GRANT USAGE ON SCHEMA redlocks TO programs; GRANT ALL ON redlocks.locks TO programs";
     server.sql(roles).unwrap();
-    lose_the_standby(&server).await;
-    // Such a role cannot see the activity of its own sessions, unless it resets its role.
+    require_missing_standby(&server).await;
+    // This user can't see its own sessions' activity unless it resets its role.
     let url = server.url_for("app", "secret");
     let nodes = [(); 10].map(|()| PostgresNode::open(&url).unwrap());
     let mine = token("mine");
-    // Each client gives up its first connection, and then keeps trying.
+    // Each client abandons its first connection and then keeps retrying.
     let client = async |(index, node): (usize, &PostgresNode)| {
         let mut refusals = 0;
         let mut number = 0;
-        let is_refused_often = async || {
+        let has_enough_refusals = async || {
             number += 1;
             let error = node
                 .acquire(resource(&format!("{index}:{number}")), &mine, hour())
@@ -187,14 +199,18 @@ async fn clients_do_not_pile_up_server_processes_while_the_standby_is_down() {
             refusals += u32::from(error.to_string().contains("still waiting"));
             refusals == 20
         };
-        wait_until("the node refuses to write", is_refused_often).await;
+        wait_until("the node refuses to write", has_enough_refusals).await;
     };
     join_all(nodes.iter().enumerate().map(client)).await;
-    assert!((1..=10).contains(&waiting(&server)), "{}", waiting(&server));
+    assert!(
+        (1..=10).contains(&blocked_commits(&server)),
+        "{}",
+        blocked_commits(&server)
+    );
     assert!(server.connections().unwrap() <= 20);
     nodes[0].inspect(&resource("r")).await.unwrap();
 
     server.set("synchronous_standby_names", "").unwrap();
     let votes = async || nodes[0].acquire(resource("r"), &mine, hour()).await.is_ok();
-    wait_until("the node votes", votes).await;
+    wait_until("the node recovers", votes).await;
 }

@@ -1,5 +1,5 @@
-//! The conformance suite of `redlock-testkit`, with other clients and settings than the default ones
-//! of `tests/stores`.
+//! Runs the `redlock-testkit` conformance suite against a real PostgreSQL server with non-default
+//! clients and settings. `tests/backends` covers the defaults.
 
 use std::sync::{Arc, OnceLock};
 
@@ -27,7 +27,7 @@ async fn all_rules_hold_through_pgbouncer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "repeat"]
-async fn exhaustive_all_rules_hold_with_the_example_for_deadpool() {
+async fn exhaustive_all_rules_hold_with_deadpool_example() {
     let server = Arc::new(Postgres::start().unwrap());
     let open: Open = |url, schema| {
         with_test_timeouts(PostgresConfig::with_connector(Deadpool(deadpool(url))).schema(schema))
@@ -51,9 +51,11 @@ async fn exhaustive_all_rules_hold_if_serializable_and_in_another_time_zone() {
     .await;
 }
 
-/// The rules that never apply. The table contains only locks, each with an expiry. It survives a
-/// restart, so there is no quarantine. It does not count subscribers: `traps` tests that their flag
-/// expires.
+/// Rules that never apply to PostgreSQL.
+///
+/// The table contains only locks, all of which expire, and it survives restarts, so there is no
+/// quarantine. Subscribers are tracked by a flag rather than counted, and `pitfalls` verifies that
+/// the flag expires.
 pub(crate) const SKIPPED_RULES: &[&str] = &[
     "unrelated_data",
     "extend_never_adds_expiry",
@@ -63,9 +65,9 @@ pub(crate) const SKIPPED_RULES: &[&str] = &[
     "quarantine",
 ];
 
-/// One rule's part of a shared server. Its faults do not disturb the other rules.
+/// One rule's isolated share of a server, so that its faults don't affect other rules.
 pub(crate) struct OnPostgres {
-    /// The name of its schema, its role and its application.
+    /// Used as the schema, role and application name.
     name: String,
     open: Open,
     proxy: Proxy,
@@ -74,7 +76,7 @@ pub(crate) struct OnPostgres {
     other: OnceLock<Postgres>,
 }
 
-/// Creates a node with some client library.
+/// Creates a node using a particular client library.
 type Open = fn(url: &str, schema: &str) -> PostgresNode;
 
 fn open(url: &str, schema: &str) -> PostgresNode {
@@ -112,8 +114,8 @@ impl OnPostgres {
 impl Subject for OnPostgres {
     async fn open(&self) -> Arc<dyn LockNode> {
         let name = &self.name;
-        let login = format!("{name}:{PASSWORD}@");
-        let mut url = self.proxy.url().replace(&format!("{ADMIN}@"), &login);
+        let credentials = format!("{name}:{PASSWORD}@");
+        let mut url = self.proxy.url().replace(&format!("{ADMIN}@"), &credentials);
         url += &format!("?application_name={name}");
         if self.pooler.is_some() {
             url += "&pgbouncer=true";
@@ -132,12 +134,17 @@ impl Subject for OnPostgres {
 
     async fn close_connections(&self) -> Result<(), Unsupported> {
         let name = &self.name;
-        // The pooler logs in with another role, and a listener has another application name.
+        // Match on either column: the pooler authenticates as a different role, and a listener has
+        // a different application name.
         let sql = format!(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
             WHERE '{name}' IN (usename, application_name)"
         );
-        assert_ne!(self.server.sql(&sql).unwrap(), "", "no connection was cut");
+        assert_ne!(
+            self.server.sql(&sql).unwrap(),
+            "",
+            "no connection was closed"
+        );
         Ok(())
     }
 

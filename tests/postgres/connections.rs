@@ -1,4 +1,5 @@
-//! TLS, and the search for passwords and tokens.
+//! Verifies connection setup, reconnects, TLS and secret redaction against a real PostgreSQL
+//! server.
 
 use std::fs;
 
@@ -35,18 +36,20 @@ async fn assert_notifies(node: &PostgresNode) {
 }
 
 #[tokio::test]
-async fn nodes_from_a_url_and_a_config_share_their_locks() {
+async fn nodes_from_url_and_config_share_locks() {
     let server = Postgres::start().unwrap();
-    let of_config = with_test_timeouts(server.url().parse::<Config>().unwrap());
-    let of_url = open(&server.url());
-    assert_eq!(acquire(&of_url, "r", "mine").await, Vote::granted());
-    assert!(is_held_by_another(acquire(&of_config, "r", "theirs").await));
-    assert_eq!(of_config.info().server_id(), of_url.info().server_id());
-    assert_notifies(&of_config).await;
+    let from_config = with_test_timeouts(server.url().parse::<Config>().unwrap());
+    let from_url = open(&server.url());
+    assert_eq!(acquire(&from_url, "r", "mine").await, Vote::granted());
+    assert!(is_held_by_another(
+        acquire(&from_config, "r", "theirs").await
+    ));
+    assert_eq!(from_config.info().server_id(), from_url.info().server_id());
+    assert_notifies(&from_config).await;
 }
 
 #[tokio::test]
-async fn the_example_commits_although_the_last_user_of_the_pool_left_a_transaction_open() {
+async fn deadpool_example_commits_despite_leaked_transaction() {
     let server = Postgres::start().unwrap();
     let pool = deadpool(&server.url());
     pool.get()
@@ -61,7 +64,7 @@ async fn the_example_commits_although_the_last_user_of_the_pool_left_a_transacti
 }
 
 #[tokio::test]
-async fn an_idle_connection_that_a_firewall_has_dropped_fails_no_call() {
+async fn acquire_succeeds_after_firewall_drops_idle_connection() {
     let server = Postgres::start().unwrap();
     let proxy = server.proxy().unwrap();
     let config = config(&proxy.url())
@@ -72,7 +75,7 @@ async fn an_idle_connection_that_a_firewall_has_dropped_fails_no_call() {
         .build()
         .unwrap();
     redlock.lock("r").await.unwrap().release().await;
-    // The connection has been idle for more than a second.
+    // Leave the connection idle for more than a second.
     sleep(1_500 * MS).await;
     proxy.freeze();
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_some());
@@ -80,14 +83,14 @@ async fn an_idle_connection_that_a_firewall_has_dropped_fails_no_call() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_subscription_ends_if_its_connection_dies_silently() {
+async fn subscription_closes_if_connection_is_unresponsive() {
     let server = Postgres::start().unwrap();
     let proxy = server.proxy().unwrap();
     let config = config(&server.url()).subscribe_with(config(&proxy.url()));
     let node = PostgresNode::new(config.response_timeout(3_000 * MS)).unwrap();
     let mut notifications = node.subscribe_to(&resource("r"), None).await.unwrap();
     proxy.set(Direction::Replies, Flow::Hold);
-    // That takes two seconds of silence and the response timeout.
+    // Detection takes two idle seconds plus the response timeout.
     assert_eq!(
         timeout(15_000 * MS, notifications.next()).await.unwrap(),
         None
@@ -97,7 +100,7 @@ async fn a_subscription_ends_if_its_connection_dies_silently() {
 }
 
 #[tokio::test]
-async fn a_connection_for_notifications_to_another_database_is_an_error() {
+async fn subscribing_through_different_database_is_an_error() {
     let [server, other] = [(); 2].map(|()| Postgres::start().unwrap());
     let node = with_test_timeouts(config(&server.url()).subscribe_with(config(&other.url())));
     let error = node.subscribe_to(&resource("r"), None).await.err().unwrap();
@@ -107,7 +110,7 @@ async fn a_connection_for_notifications_to_another_database_is_an_error() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_subscription_ends_when_requests_go_to_a_new_primary() {
+async fn subscription_closes_after_failover() {
     let primary = Postgres::start().unwrap();
     primary.sql(&open(&primary.url()).setup_sql()).unwrap();
     let standby = primary.start_standby().unwrap();
@@ -126,7 +129,7 @@ async fn a_subscription_ends_when_requests_go_to_a_new_primary() {
 }
 
 #[tokio::test]
-async fn a_subscription_succeeds_after_its_connection_was_refused() {
+async fn subscribe_recovers_after_connection_refused() {
     let server = Postgres::start().unwrap();
     let proxy = server.proxy().unwrap();
     let node = open(&proxy.url());
@@ -155,11 +158,11 @@ async fn tls_needs_a_trusted_certificate() {
     assert_notifies(&node).await;
 
     let without_tls = config(&format!("{}?sslmode=disable", server.url()));
-    let of_client = format!("{}?sslmode=require", server.url());
-    let of_client = PostgresConfig::from(of_client.parse::<Config>().unwrap());
+    let driver_config = format!("{}?sslmode=require", server.url());
+    let driver_config = PostgresConfig::from(driver_config.parse::<Config>().unwrap());
     for (config, reason) in [
         (with_tls, "certificate"),
-        (of_client, "certificate"),
+        (driver_config, "certificate"),
         (without_tls, "pg_hba.conf"),
     ] {
         let error = with_test_timeouts(config)
@@ -172,7 +175,7 @@ async fn tls_needs_a_trusted_certificate() {
 }
 
 #[tokio::test]
-async fn tls_rejects_a_certificate_for_another_name() {
+async fn tls_rejects_hostname_mismatch() {
     let server = PostgresOptions::new().tls().start().unwrap();
     let root = fs::read(server.certificate().unwrap()).unwrap();
     let url = server.url().replace("127.0.0.1", "other.invalid");
@@ -183,23 +186,23 @@ async fn tls_rejects_a_certificate_for_another_name() {
 }
 
 #[tokio::test]
-async fn the_url_of_a_sqlx_pool_works_with_its_root_certificate() {
+async fn tls_works_with_url_exported_from_sqlx_pool() {
     let server = PostgresOptions::new().tls().start().unwrap();
     let root = server.certificate().unwrap();
     let plain: PgConnectOptions = server.url().parse().unwrap();
     let verified = plain.clone().ssl_mode(PgSslMode::VerifyFull);
     let with_file = verified.clone().ssl_root_cert(root);
-    let with_text = verified.ssl_root_cert_from_pem(fs::read(root).unwrap());
-    for options in [plain, with_file, with_text] {
+    let with_pem = verified.ssl_root_cert_from_pem(fs::read(root).unwrap());
+    for options in [plain, with_file, with_pem] {
         let pool = sqlx::PgPool::connect_lazy_with(options);
         let node = open(pool.connect_options().to_url_lossy().as_str());
-        // The server accepts only TLS.
+        // The server only accepts TLS connections.
         node.inspect(&resource("r")).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn a_node_with_tls_does_not_fall_back_to_plain_text() {
+async fn required_tls_does_not_fall_back_to_plaintext() {
     let server = Postgres::start().unwrap();
     let node = open(&format!("{}?sslmode=require", server.url()));
     let error = node.inspect(&resource("r")).await.unwrap_err();
@@ -207,7 +210,7 @@ async fn a_node_with_tls_does_not_fall_back_to_plain_text() {
 }
 
 #[tokio::test]
-async fn an_error_that_quotes_a_row_shows_no_password_and_no_token() {
+async fn error_quoting_a_row_leaks_no_password_or_token() {
     let server = Postgres::start().unwrap();
     let role = "CREATE ROLE app SUPERUSER LOGIN PASSWORD 'right-secret'";
     server.sql(role).unwrap();
@@ -217,7 +220,7 @@ async fn an_error_that_quotes_a_row_shows_no_password_and_no_token() {
     transcript.debug(&open(&url));
     server.sql(&open(&url).setup_sql()).unwrap();
 
-    // The details of a violated constraint quote the row in a similar way.
+    // Mimic a constraint violation, which quotes the row in its error detail.
     let trigger = "CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
             RAISE 'the row is rejected' USING DETAIL = convert_from(NEW.token, 'UTF8');
         END $$;
@@ -228,5 +231,5 @@ async fn an_error_that_quotes_a_row_shows_no_password_and_no_token() {
     transcript.result(&redlock.lock("r").try_acquire().await);
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     transcript.error(&redlocks::open(format!("{url}?unknown=1")).unwrap_err());
-    transcript.check(&["the row is rejected", "URL is invalid"]);
+    transcript.assert_no_secrets(&["the row is rejected", "URL is invalid"]);
 }

@@ -1,4 +1,5 @@
-//! Eight processes increment a counter, while holders are frozen and the server is killed.
+//! Verifies that transaction fencing prevents lost updates on a real PostgreSQL server. Eight
+//! processes increment a counter while the test freezes holders and crashes the server.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -15,14 +16,14 @@ use crate::support::LONG;
 
 #[test]
 #[ignore = "slow"]
-fn with_the_statement_no_update_is_lost() {
+fn fencing_prevents_lost_updates() {
     let server = Postgres::start().unwrap();
     assert_eq!(lost_updates("fenced", &server.url(), server), 0);
 }
 
 #[test]
 #[ignore = "slow"]
-fn no_update_is_lost_through_pgbouncer() {
+fn fencing_prevents_lost_updates_through_pgbouncer() {
     let server = Postgres::start().unwrap();
     let pooler = PgBouncer::start(&server).unwrap();
     assert_eq!(lost_updates("fenced", &pooler.url(), server), 0);
@@ -30,7 +31,7 @@ fn no_update_is_lost_through_pgbouncer() {
 
 #[test]
 #[ignore = "slow"]
-fn without_the_statement_each_frozen_holder_loses_an_update() {
+fn frozen_holders_lose_updates_without_fencing() {
     let server = Postgres::start().unwrap();
     assert!(lost_updates("unfenced", &server.url(), server) >= ROUNDS);
 }
@@ -42,16 +43,16 @@ fn lost_updates(mode: &str, url: &str, mut server: Postgres) -> u32 {
     server.sql(table).unwrap();
     let mut fleet = Fleet::start(mode, url);
     for _ in 0..ROUNDS {
-        // A holder is in its transaction, and the others wait for the lock.
+        // Crash the server while the holder is mid-transaction and the others are waiting.
         let holder = fleet.run_until(|_, step| step == "read").0;
         server.restart().unwrap();
         fleet.resume(holder);
         for _ in 0..10 {
             fleet.run_until(|_, step| step == "committed");
         }
-        // A round does not count if a transaction has failed because of the restart.
+        // Retry if the restart caused one of the transactions to fail.
         let start = Instant::now();
-        while !overtake_a_frozen_holder(&mut fleet) {
+        while !overtake_frozen_holder(&mut fleet) {
             assert!(start.elapsed() < LONG, "the transactions keep failing");
         }
     }
@@ -60,9 +61,9 @@ fn lost_updates(mode: &str, url: &str, mut server: Postgres) -> u32 {
     lost.unwrap().parse().unwrap()
 }
 
-/// Freezes a holder until another process has the lock and has read the counter. Then the former
-/// holder runs its transaction. Returns whether both transactions have ended without an error.
-fn overtake_a_frozen_holder(fleet: &mut Fleet) -> bool {
+/// Freezes a holder until another process has acquired the lock and read the counter, then lets the
+/// stale holder run its transaction. Returns `true` if both transactions finish without an error.
+fn overtake_frozen_holder(fleet: &mut Fleet) -> bool {
     let (frozen, _) = fleet.run_until(|_, step| step == "locked");
     fleet.signal(frozen, Signal::STOP);
     let (next, _) = fleet.run_until(|_, step| step == "read");
@@ -70,10 +71,10 @@ fn overtake_a_frozen_holder(fleet: &mut Fleet) -> bool {
     [frozen, next].map(|process| fleet.run_to_outcome(process) != "failed") == [true; 2]
 }
 
-/// Processes of the program `sql_counter`. They are killed when this is dropped.
+/// A set of `sql_counter` processes, which are killed on drop.
 struct Fleet {
     processes: Vec<Child>,
-    /// The number of a process, and a step that it has printed.
+    /// Receives each step that a process prints, along with that process's index.
     steps: Receiver<(usize, String)>,
 }
 
@@ -82,42 +83,42 @@ impl Fleet {
         let (sender, steps) = channel();
         let processes = Vec::new();
         let mut fleet = Self { processes, steps };
-        for number in 0..8 {
-            let mut program = Command::new(env!("CARGO_BIN_EXE_sql_counter"));
-            program.args([mode, url]);
-            program.stdin(Stdio::piped()).stdout(Stdio::piped());
-            fleet.processes.push(program.spawn().unwrap());
-            let output = BufReader::new(fleet.processes[number].stdout.take().unwrap());
+        for index in 0..8 {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_sql_counter"));
+            command.args([mode, url]);
+            command.stdin(Stdio::piped()).stdout(Stdio::piped());
+            fleet.processes.push(command.spawn().unwrap());
+            let output = BufReader::new(fleet.processes[index].stdout.take().unwrap());
             let sender = sender.clone();
-            // This thread ends when the program exits.
+            // The thread exits when the process does.
             thread::spawn(move || {
                 for step in output.lines().map_while(Result::ok) {
-                    drop(sender.send((number, step)));
+                    drop(sender.send((index, step)));
                 }
             });
         }
         fleet
     }
 
-    /// Lets the processes work until one prints a matching step. That process is not resumed.
+    /// Runs the processes until one prints a matching step, and returns without resuming it.
     fn run_until(&mut self, matches: impl Fn(usize, &str) -> bool) -> (usize, String) {
         let deadline = Instant::now() + LONG;
         loop {
-            let left = deadline.checked_duration_since(Instant::now()).unwrap();
-            let (process, step) = self.steps.recv_timeout(left).expect("no progress");
+            let remaining = deadline.checked_duration_since(Instant::now()).unwrap();
+            let (process, step) = self.steps.recv_timeout(remaining).expect("no progress");
             if matches(process, &step) {
                 return (process, step);
             }
-            if is_pause(&step) {
+            if waits_for_input(&step) {
                 self.resume(process);
             }
         }
     }
 
-    /// Resumes a process, and returns the outcome of its transaction.
+    /// Resumes a process and returns the outcome of its transaction.
     fn run_to_outcome(&mut self, process: usize) -> String {
         self.resume(process);
-        let is_outcome = |other, step: &str| other == process && !is_pause(step);
+        let is_outcome = |other, step: &str| other == process && !waits_for_input(step);
         self.run_until(is_outcome).1
     }
 
@@ -139,7 +140,7 @@ impl Drop for Fleet {
     }
 }
 
-/// Whether a process waits for input after this step.
-fn is_pause(step: &str) -> bool {
+/// Returns `true` if a process waits for input after printing `step`.
+fn waits_for_input(step: &str) -> bool {
     matches!(step, "locked" | "read")
 }

@@ -1,4 +1,5 @@
-//! The test servers leave nothing behind.
+//! Verifies that the test harness crashes, restarts and cleans up real PostgreSQL servers
+//! correctly.
 
 use std::{fs, iter, net::TcpStream, path::Path, sync::mpsc, thread};
 
@@ -7,19 +8,19 @@ use redlocks_tests::postgres::{Postgres, PostgresOptions};
 use crate::support::{LONG, connect};
 
 #[tokio::test]
-async fn dropping_a_suspended_server_ends_its_processes_and_deletes_its_folder() {
+async fn dropping_suspended_server_kills_processes_and_deletes_dir() {
     let mut server = Postgres::start().unwrap();
     let _client = connect(&server).await;
-    let folder = server.dir().to_owned();
-    let ids = server.sql("SELECT pid FROM pg_stat_activity").unwrap();
-    assert!(ids.lines().count() > 2, "{ids}");
-    server.stop();
+    let dir = server.dir().to_owned();
+    let pids = server.sql("SELECT pid FROM pg_stat_activity").unwrap();
+    assert!(pids.lines().count() > 2, "{pids}");
+    server.suspend();
     drop(server);
 
-    assert!(!folder.exists());
-    for id in ids.lines() {
-        let used = fs::read_link(Path::new("/proc").join(id).join("cwd"));
-        assert!(!used.is_ok_and(|used| used.starts_with(&folder)), "{id}");
+    assert!(!dir.exists());
+    for pid in pids.lines() {
+        let cwd = fs::read_link(Path::new("/proc").join(pid).join("cwd"));
+        assert!(!cwd.is_ok_and(|cwd| cwd.starts_with(&dir)), "{pid}");
     }
 }
 
@@ -32,20 +33,20 @@ fn committed_data_survives_a_crash() {
     assert!(server.log().contains("not properly shut down"));
 }
 
-/// Otherwise, the server would wait for such a client until its `authentication_timeout`.
+/// Left to itself, the server would wait for these clients until `authentication_timeout` elapses.
 #[test]
-fn a_crash_does_not_wait_for_a_client_that_is_connecting() {
+fn kill_does_not_wait_for_connecting_clients() {
     let options = PostgresOptions::new().set("authentication_timeout", "600s");
     let mut server = options.start().unwrap();
     let address = ("127.0.0.1", server.port());
-    let (ended, has_ended) = mpsc::channel();
+    let (killed_tx, killed_rx) = mpsc::channel();
     thread::scope(|scope| {
         scope.spawn(move || {
             let clients = iter::from_fn(|| TcpStream::connect(address).ok());
-            let _silent: Vec<_> = clients.take(100).collect();
-            has_ended.recv_timeout(LONG).unwrap();
+            let _idle: Vec<_> = clients.take(100).collect();
+            killed_rx.recv_timeout(LONG).unwrap();
         });
         server.kill();
-        ended.send(()).unwrap();
+        killed_tx.send(()).unwrap();
     });
 }

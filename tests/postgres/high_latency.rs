@@ -1,4 +1,5 @@
-//! The limit for overload must not throttle a server that is only distant.
+//! Verifies that admission control doesn't mistake high latency for overload, using real Redis and
+//! PostgreSQL servers behind a proxy that delays replies.
 
 use std::time::Duration;
 
@@ -16,32 +17,32 @@ use crate::support::{HOUR, LONG, MS};
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn calls_stay_concurrent_when_redis_becomes_distant() {
+async fn calls_stay_concurrent_when_redis_latency_rises() {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = with_test_timeouts(RedisNode::open(proxy.url()).unwrap());
     let builder = Redlock::builder().node(node).node_timeout(12_000 * MS);
     let redlock = builder.ttl(HOUR).timeout(LONG).build().unwrap();
     // The proxy can delay a message twice, so a round trip takes up to a quarter of the node
-    // timeout. One at a time, the calls would take minutes.
-    lock_at_a_distance(&redlock, &proxy, 1_400 * MS, 400).await;
+    // timeout. If the calls were serialized, they would take minutes.
+    lock_with_latency(&redlock, &proxy, 1_400 * MS, 400).await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn calls_stay_concurrent_on_a_sqlx_pool_that_is_30_ms_away() {
+async fn calls_stay_concurrent_on_sqlx_pool_with_30_ms_latency() {
     let server = Postgres::start().unwrap();
     let proxy = server.proxy().unwrap();
     let url = format!("postgres://postgres@127.0.0.1:{}/postgres", proxy.port());
     let node = PostgresNode::new(PgPool::connect_lazy(&url).unwrap()).unwrap();
     let builder = Redlock::builder().node(node).ttl(HOUR);
     let redlock = builder.timeout(LONG).build().unwrap();
-    lock_at_a_distance(&redlock, &proxy, 2 * 30 * MS, 400).await;
+    lock_with_latency(&redlock, &proxy, 2 * 30 * MS, 400).await;
 }
 
-/// Takes a lock while the server is near, and then this many, 50 a second, after the round trip has
-/// risen.
-async fn lock_at_a_distance(redlock: &Redlock, proxy: &Proxy, round_trip: Duration, calls: u32) {
+/// Acquires one lock at low latency, then raises the round-trip time and makes the remaining calls
+/// at 50 per second.
+async fn lock_with_latency(redlock: &Redlock, proxy: &Proxy, round_trip: Duration, calls: u32) {
     let lock = async |number: u32| {
         sleep(number * 20 * MS).await;
         drop(redlock.lock(number.to_string()).await.unwrap());

@@ -1,27 +1,29 @@
-//! Tests that concern only PostgreSQL. Those that run on each store are in `tests/stores`.
+//! Verifies PostgreSQL-specific behavior against real servers and PgBouncer. Tests that apply to
+//! every backend are in `tests/backends`.
 //!
-//! | module | subject |
+//! | Module | Covers |
 //! |---|---|
-//! | `conformance`, `outages` | the two suites, through PgBouncer and with other clients |
-//! | `connections` | TLS, and the search for passwords and tokens |
-//! | `channels` | which connections receive a notification |
-//! | `failover` | URLs with a primary and its standby |
-//! | `sqlx_0_8`, `sqlx_0_9` | nodes for a pool of sqlx |
-//! | `pitfalls` | behaviour of PostgreSQL that has broken other lock libraries |
-//! | `other_sessions` | other users of the database: operators, dead clients and attackers |
-//! | `administrators` | replication, restores and superusers |
-//! | `commits` | slow disks and synchronous standbys |
-//! | `table` | creating, naming, versioning and sweeping the table |
-//! | `setup_script` | the search path while the table is created |
-//! | `row_versions` | long snapshots, and updates that race with a request |
-//! | `transactions` | the statement that protects a transaction of the holder |
-//! | `counter` | the same, with processes that are frozen and a server that is killed |
-//! | `rollout` | the book's leader that also holds an advisory lock |
-//! | `with_redis` | moving from Redis to PostgreSQL |
-//! | `web_handler` | the example for axum, with a client that hangs up |
-//! | `harness` | the test servers themselves |
+//! | `conformance`, `outages` | The shared suites, through PgBouncer and with other clients |
+//! | `connections` | Reconnects, TLS and secret redaction |
+//! | `channels` | Notification routing |
+//! | `failover` | Multi-host URLs and standby promotion |
+//! | `high_latency` | Admission control on slow links |
+//! | `sqlx_0_8`, `sqlx_0_9` | Nodes created from an SQLx pool |
+//! | `pitfalls` | PostgreSQL behavior that has broken other lock libraries |
+//! | `other_sessions` | Interference from operators, dead clients and attackers |
+//! | `administrators` | Replication, restores and superusers |
+//! | `commits` | Slow disks and synchronous standbys |
+//! | `table` | Creating, naming, versioning and sweeping the lock table |
+//! | `setup_script` | Search path safety during setup |
+//! | `row_versions` | Long-lived snapshots and concurrent updates |
+//! | `transactions` | Transaction fencing |
+//! | `counter` | Transaction fencing with frozen processes and server crashes |
+//! | `rollout` | The book's example of migrating from advisory locks |
+//! | `with_redis` | Migrating from Redis to PostgreSQL |
+//! | `web_handler` | The axum example, with a client that disconnects |
+//! | `harness` | The test servers themselves |
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod administrators;
 mod channels;

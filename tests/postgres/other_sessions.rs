@@ -1,4 +1,5 @@
-//! Other users of the database: operators, dead clients and attackers.
+//! Verifies that the node tolerates other sessions on a real PostgreSQL server, including
+//! operators, dead clients and attackers.
 
 use std::io::Write;
 
@@ -16,7 +17,7 @@ use crate::support::{
     resource, token, wait_until,
 };
 
-/// A node that holds ten locks. It stops asking for a busy row after five seconds.
+/// Returns a node that holds ten locks and stops retrying a locked row after five seconds.
 async fn holder(server: &Postgres) -> PostgresNode {
     open(&server.url())
         .notify(&resource("setup"))
@@ -32,7 +33,7 @@ async fn holder(server: &Postgres) -> PostgresNode {
     node
 }
 
-/// Renews the ten locks, and takes and releases ten new ones, all at once.
+/// Asserts that the node can concurrently renew its ten locks and acquire and release ten more.
 async fn assert_other_locks_work(node: &PostgresNode) {
     let mine = token("mine");
     let work = async |number| {
@@ -52,7 +53,7 @@ async fn assert_other_locks_work(node: &PostgresNode) {
 }
 
 #[tokio::test]
-async fn an_open_update_affects_only_its_own_row() {
+async fn uncommitted_update_affects_only_its_own_rows() {
     let server = Postgres::start().unwrap();
     let node = holder(&server).await;
     let mine = token("mine");
@@ -65,18 +66,21 @@ async fn an_open_update_affects_only_its_own_row() {
             acquire(&node, "setup", "mine"),
             assert_other_locks_work(&node)
         );
-        assert!(is_held_by_another(free), "a busy row is no outage");
+        assert!(
+            is_held_by_another(free),
+            "a locked row must not count as an outage"
+        );
         operator.batch_execute("ROLLBACK").await.unwrap();
     });
     assert_eq!(
         renewed.unwrap(),
         Vote::granted(),
-        "a busy row is still held"
+        "the renewal should succeed once the row is unlocked"
     );
 }
 
 #[tokio::test]
-async fn a_request_for_a_row_that_stays_busy_fails_with_the_reason() {
+async fn request_fails_with_clear_error_if_row_stays_locked() {
     let server = Postgres::start().unwrap();
     let node = holder(&server).await;
     let _operator = begin_with(&server, "UPDATE redlocks.locks SET counter = 1").await;
@@ -91,12 +95,12 @@ async fn a_request_for_a_row_that_stays_busy_fails_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_link_that_dies_before_its_sync_message_affects_only_its_own_names() {
+async fn connection_stalled_before_sync_affects_only_its_own_resources() {
     let server = Postgres::start().unwrap();
     let node = holder(&server).await;
     let sql = format!("\0{}\0\0\0", acquire_sql("r", "dead"));
-    let mut link = std::net::TcpStream::connect(("127.0.0.1", server.port())).unwrap();
-    // Start-up, Parse, Bind and Execute. No client library leaves out the Sync message.
+    let mut socket = std::net::TcpStream::connect(("127.0.0.1", server.port())).unwrap();
+    // Send Startup, Parse, Bind and Execute by hand, because no client library omits Sync.
     for (tag, body) in [
         ("", "\0\x03\0\0user\0postgres\0\0"),
         ("P", &sql),
@@ -104,27 +108,28 @@ async fn a_link_that_dies_before_its_sync_message_affects_only_its_own_names() {
         ("E", "\0\0\0\0\0"),
     ] {
         let length = u32::try_from(body.len() + 4).unwrap().to_be_bytes();
-        link.write_all(&[tag.as_bytes(), &length, body.as_bytes()].concat())
+        socket
+            .write_all(&[tag.as_bytes(), &length, body.as_bytes()].concat())
             .unwrap();
     }
     let sql = "SELECT count(*) FROM pg_stat_activity
         WHERE query LIKE '%dead%' AND backend_xid IS NOT NULL AND wait_event = 'ClientRead'";
-    wait_until("the statement is unfinished", async || {
+    wait_until("the statement is waiting for Sync", async || {
         server.sql(sql).unwrap() == "1"
     })
     .await;
 
     let (vote, ()) = join!(acquire(&node, "r", "mine"), assert_other_locks_work(&node));
     assert!(is_held_by_another(vote));
-    drop(link);
-    wait_until("the name is free", async || {
+    drop(socket);
+    wait_until("the lock is free", async || {
         acquire(&node, "r", "mine").await == Vote::granted()
     })
     .await;
 }
 
 #[tokio::test]
-async fn the_node_takes_no_advisory_lock_that_another_role_could_hold() {
+async fn node_takes_no_advisory_locks() {
     let server = Postgres::start().unwrap();
     let node = holder(&server).await;
     let _subscription = node.subscribe_to(&resource("r"), None).await.unwrap();
@@ -135,12 +140,12 @@ async fn the_node_takes_no_advisory_lock_that_another_role_could_hold() {
 }
 
 #[tokio::test]
-async fn a_release_is_executed_while_another_program_blocks_notify() {
+async fn release_succeeds_while_another_session_blocks_notify() {
     let server = Postgres::start().unwrap();
     let node = holder(&server).await;
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     let _subscription = node.subscribe_to(&resource("r"), None).await.unwrap();
-    // Only the other program waits for this standby. It has the lock of NOTIFY meanwhile.
+    // Only the other session waits for this standby, and it holds the `NOTIFY` lock while it does.
     server.set("synchronous_commit", "local").unwrap();
     server.set("synchronous_standby_names", "absent").unwrap();
     let other = connect(&server).await;
@@ -165,7 +170,7 @@ async fn a_release_is_executed_while_another_program_blocks_notify() {
 }
 
 #[tokio::test]
-async fn a_token_that_is_too_long_does_not_fail_its_batch() {
+async fn oversized_token_does_not_fail_its_batch() {
     let server = Postgres::start().unwrap();
     let node = holder(&server).await;
     let long = Token::from_bytes([b'a'; 3_000]).unwrap();

@@ -1,12 +1,13 @@
-//! The outages of `redlocks_tests::outages`, through PgBouncer. `tests/stores` runs them without it.
+//! Runs the `redlocks_tests::outages` suite against a real PostgreSQL server through PgBouncer.
+//! `tests/backends` runs it without a pooler.
 
 use std::sync::Arc;
 
 use redlocks::{node::LockNode, postgres::PostgresNode};
-use redlocks_tests::outages::{Failed, Outage, run_on_pgbouncer};
+use redlocks_tests::outages::{BoxError, Outage, run_on_pgbouncer};
 
-async fn survives(outage: Outage) {
-    let connect = async |url: String| -> Result<Arc<dyn LockNode>, Failed> {
+async fn assert_survives(outage: Outage) {
+    let connect = async |url: String| -> Result<Arc<dyn LockNode>, BoxError> {
         let node: Arc<dyn LockNode> = Arc::new(PostgresNode::open(&url)?);
         Ok(node)
     };
@@ -22,17 +23,17 @@ macro_rules! outages {
             #[tokio::test]
             #[ignore = "slow"]
             async fn $name() {
-                survives(Outage::$outage).await;
+                assert_survives(Outage::$outage).await;
             }
         )*
 
         #[test]
-        fn every_outage_of_a_pooler_has_its_test() {
-            // The pooler of the tests checks no passwords.
+        fn every_pooler_outage_has_a_test() {
+            // This PgBouncer instance doesn't check passwords.
             let tested = [$(Outage::$outage,)* Outage::WrongPassword];
             let untested = Outage::ALL.into_iter().filter(|outage| !tested.contains(outage));
-            let of_redis = [Outage::RejectedSubscriptions, Outage::RejectedQueries];
-            assert_eq!(untested.collect::<Vec<_>>(), of_redis);
+            let redis_only = [Outage::RejectedSubscriptions, Outage::RejectedQueries];
+            assert_eq!(untested.collect::<Vec<_>>(), redis_only);
         }
     };
 }
@@ -42,13 +43,13 @@ outages! {
     killed: Killed,
     hung: Hung,
     refused: Refused,
-    cut_in_the_middle_of_a_reply: CutInReply,
+    disconnect_mid_reply: CutMidReply,
     lost_replies: LostReplies,
     lost_requests: LostRequests,
-    a_request_that_arrives_late: LateRequest,
-    a_standby_promoted: Replica,
+    late_request: LateRequest,
+    standby_promoted: Replica,
     failover: Failover,
-    distant: Distant,
+    high_latency: HighLatency,
     closed_while_idle: ClosedWhileIdle,
     dead_connection: DeadConnection,
     dead_connection_while_reading: DeadConnectionWhileReading,

@@ -1,4 +1,5 @@
-//! Behaviour of PostgreSQL that has broken other lock libraries.
+//! Verifies, against real servers and PgBouncer, that the node handles PostgreSQL behavior that has
+//! broken other lock libraries.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -17,48 +18,49 @@ use tokio::{join, time::timeout};
 use tokio_postgres::{AsyncMessage, NoTls};
 
 use crate::support::{
-    LONG, MS, acquire, acquire_sql, acquire_with_ticket, begin_with, builder, config, hour,
-    is_held_by_another, open, pass_time, redlock, resource, token, wait_until, wait_until_blocked,
+    LONG, MS, acquire, acquire_sql, acquire_with_ticket, advance_time, begin_with, builder, config,
+    hour, is_held_by_another, open, redlock, resource, token, wait_until, wait_until_blocked,
     with_test_timeouts,
 };
 
 #[tokio::test]
-async fn a_lease_begins_after_the_wait_for_other_requests() {
+async fn ttl_starts_after_waiting_for_table_lock() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     node.notify(&resource("r")).await.unwrap();
-    let turn = begin_with(&server, "LOCK redlocks.locks").await;
-    let (vote, end_of_wait) = join!(acquire(&node, "r", "mine"), async {
+    let blocker = begin_with(&server, "LOCK redlocks.locks").await;
+    let (vote, unblocked_at) = join!(acquire(&node, "r", "mine"), async {
         wait_until_blocked(&server).await;
         let now = server.sql("SELECT clock_timestamp()").unwrap();
-        turn.batch_execute("COMMIT").await.unwrap();
+        blocker.batch_execute("COMMIT").await.unwrap();
         now
     });
     assert_eq!(vote, Vote::granted());
-    // A statement waits for a locked table for at most 50 ms.
+    // A statement waits at most 50 ms for a table lock.
     let sql = format!(
-        "SELECT expires_at - interval '59 minutes 59.9 seconds' >= '{end_of_wait}' FROM redlocks.locks"
+        "SELECT expires_at - interval '59 minutes 59.9 seconds' >= '{unblocked_at}' FROM redlocks.locks"
     );
     assert_eq!(server.sql(&sql).unwrap(), "t");
 }
 
 #[tokio::test]
-async fn a_lock_that_expires_while_its_extension_waits_is_not_extended() {
+async fn blocked_extension_does_not_revive_expired_lock() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
-    let turn = begin_with(&server, "UPDATE redlocks.locks SET expires_at = now()").await;
+    let blocker = begin_with(&server, "UPDATE redlocks.locks SET expires_at = now()").await;
     let mine = token("mine");
     let (vote, ()) = join!(node.extend(resource("r"), &mine, hour()), async {
-        // Renewals are sent before reads, so the first try has found the row busy by then.
+        // Renewals are sent before reads, so the first attempt has hit the locked row by the time
+        // this returns.
         node.inspect(&resource("r")).await.unwrap();
-        turn.batch_execute("COMMIT").await.unwrap();
+        blocker.batch_execute("COMMIT").await.unwrap();
     });
     assert_eq!(vote.unwrap(), Vote::not_held());
 }
 
 #[tokio::test]
-async fn of_two_first_acquires_one_loses_at_any_isolation_level() {
+async fn racing_first_acquire_is_refused_at_every_isolation_level() {
     let server = Postgres::start().unwrap();
     for level in ["read committed", "repeatable read", "serializable"] {
         server.set("default_transaction_isolation", level).unwrap();
@@ -66,7 +68,7 @@ async fn of_two_first_acquires_one_loses_at_any_isolation_level() {
         node.notify(&resource("other")).await.unwrap();
         let first = begin_with(&server, &acquire_sql(level, "first")).await;
         let (vote, ()) = join!(acquire(&node, level, "second"), async {
-            // Grants are sent before reads.
+            // Acquires are sent before reads.
             node.inspect(&resource(level)).await.unwrap();
             first.batch_execute("COMMIT").await.unwrap();
         });
@@ -75,12 +77,12 @@ async fn of_two_first_acquires_one_loses_at_any_isolation_level() {
 }
 
 #[tokio::test]
-async fn of_two_first_acquires_one_loses_beside_the_removal_of_their_row() {
+async fn acquires_racing_with_sweep_have_one_winner() {
     let server = Postgres::start().unwrap();
     let nodes = [open(&server.url()), open(&server.url())];
     nodes[0].notify(&resource("r")).await.unwrap();
     for end in ["COMMIT", "ROLLBACK"] {
-        pass_time(&server, "1 day");
+        advance_time(&server, "1 day");
         let sweep = begin_with(&server, "SELECT redlocks.locks_v1_sweep()").await;
         let left = sweep
             .query("SELECT FROM redlocks.locks", &[])
@@ -100,7 +102,7 @@ async fn of_two_first_acquires_one_loses_beside_the_removal_of_their_row() {
 }
 
 #[tokio::test]
-async fn clients_in_different_time_zones_exclude_each_other() {
+async fn mutual_exclusion_holds_across_time_zones() {
     let server = Postgres::start().unwrap();
     let in_zone = |zone| open(&format!("{}?options=-ctimezone%3D{zone}", server.url()));
     let west = in_zone("Pacific/Pago_Pago");
@@ -117,18 +119,19 @@ async fn clients_in_different_time_zones_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn a_refusal_writes_nothing() {
+async fn refused_requests_write_nothing() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     let name = resource("r");
     let theirs = token("theirs");
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     node.notify(&resource("free")).await.unwrap();
-    let several = redlock(&server.url()).lock_all(["free", "r"]);
+    let multi = redlock(&server.url()).lock_all(["free", "r"]);
     let sql = "SELECT pg_snapshot_xmax(pg_current_snapshot()), pg_current_wal_insert_lsn(), \
                xmin, xmax FROM redlocks.locks";
-    // The server sometimes writes by itself. A refusal that writes would do so in every round.
-    wait_until("refusals use no transaction id and no log", async || {
+    // Retry, because the server occasionally writes in the background. If refusals wrote anything,
+    // every round would fail.
+    wait_until("refusals use no transaction ID or WAL", async || {
         let before = server.sql(sql).unwrap();
         let fence = Fence::new(1);
         for vote in [
@@ -140,14 +143,14 @@ async fn a_refusal_writes_nothing() {
         ] {
             assert!(is_held_by_another(vote.unwrap()));
         }
-        assert!(several.try_acquire().await.unwrap().is_none());
+        assert!(multi.try_acquire().await.unwrap().is_none());
         server.sql(sql).unwrap() == before
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_displaced_ticket_returns_to_a_queue_that_has_expired() {
+async fn displaced_ticket_rejoins_expired_queue() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     let [early, late] = [1, 2].map(|number| Ticket::after(number, 0, LONG));
@@ -165,7 +168,7 @@ async fn a_displaced_ticket_returns_to_a_queue_that_has_expired() {
 }
 
 #[tokio::test]
-async fn a_release_sends_notify_only_while_there_is_a_subscriber() {
+async fn release_notifies_only_while_there_is_a_subscriber() {
     let server = Postgres::start().unwrap();
     let (client, mut connection) = tokio_postgres::connect(&server.url(), NoTls).await.unwrap();
     let (sender, mut messages) = mpsc::unbounded();
@@ -199,21 +202,21 @@ async fn a_release_sends_notify_only_while_there_is_a_subscriber() {
     let subscription = node.subscribe_to(&name, None).await.unwrap();
     assert!(release_notifies().await);
     drop(subscription);
-    // The node may have been renewing the subscriber flag.
-    let are_silent = async || {
-        pass_time(&server, "1 minute");
+    // Retry, in case a renewal of the subscriber flag was still in flight.
+    let stopped_notifying = async || {
+        advance_time(&server, "1 minute");
         !release_notifies().await
     };
-    wait_until("releases are silent", are_silent).await;
+    wait_until("releases stop notifying", stopped_notifying).await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_subscription_renews_its_flag_and_then_closes_its_connection() {
+async fn subscription_renews_its_flag_and_disconnects_on_drop() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     let subscription = node.subscribe_to(&resource("r"), None).await.unwrap();
-    pass_time(&server, "1 minute");
+    advance_time(&server, "1 minute");
     let sql = "SELECT watched_until > now() FROM redlocks.locks";
     wait_until("the subscriber flag is renewed", async || {
         server.sql(sql).unwrap() == "t"
@@ -226,14 +229,17 @@ async fn a_subscription_renews_its_flag_and_then_closes_its_connection() {
     .await;
 }
 
-/// Four clients take turns with a lock.
-async fn take_turns(url: &str) {
+/// Asserts that four clients contending for a lock never hold it at the same time.
+async fn assert_mutual_exclusion(url: &str) {
     let is_held = AtomicBool::new(false);
     let client = async |_| {
         let redlock = redlock(url);
         for _ in 0..3 {
             let guard = redlock.lock("r").await.unwrap();
-            assert!(!is_held.swap(true, Ordering::SeqCst), "two holders");
+            assert!(
+                !is_held.swap(true, Ordering::SeqCst),
+                "mutual exclusion violated"
+            );
             tokio::time::sleep(10 * MS).await;
             is_held.store(false, Ordering::SeqCst);
             assert!(guard.release().await.is_released());
@@ -284,11 +290,11 @@ async fn waiters_poll_behind_pgbouncer() {
     let pooler = PgBouncer::start(&server).unwrap();
     let url = format!("{}?pgbouncer=true", pooler.url());
     assert!(!open(&url).info().supports(Capability::Notifications));
-    take_turns(&url).await;
+    assert_mutual_exclusion(&url).await;
 }
 
 #[tokio::test]
-async fn a_waiter_behind_pgbouncer_is_served_while_others_take_turns() {
+async fn polling_waiter_behind_pgbouncer_is_not_starved() {
     let server = Postgres::start().unwrap();
     let pooler = PgBouncer::start(&server).unwrap();
     let polling = redlock(&format!("{}?pgbouncer=true", pooler.url()));
@@ -301,7 +307,7 @@ async fn a_waiter_behind_pgbouncer_is_served_while_others_take_turns() {
 }
 
 #[tokio::test]
-async fn a_node_notices_a_pooler_and_stops_relying_on_notifications() {
+async fn node_detects_pooler_and_disables_notifications() {
     let server = Postgres::start().unwrap();
     server.sql(&open(&server.url()).setup_sql()).unwrap();
     let pooler = PgBouncer::start(&server).unwrap();
@@ -319,14 +325,14 @@ async fn a_node_notices_a_pooler_and_stops_relying_on_notifications() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn locks_work_behind_pgbouncer_without_the_setting() {
+async fn locks_work_behind_pgbouncer_without_url_parameter() {
     let server = Postgres::start().unwrap();
     let pooler = PgBouncer::start(&server).unwrap();
-    take_turns(&pooler.url()).await;
+    assert_mutual_exclusion(&pooler.url()).await;
 }
 
 #[tokio::test]
-async fn a_standby_does_not_vote_until_it_is_promoted() {
+async fn standby_does_not_vote_until_promoted() {
     let mut server = Postgres::start().unwrap();
     let node = open(&server.url());
     let name = resource("r");
@@ -339,7 +345,8 @@ async fn a_standby_does_not_vote_until_it_is_promoted() {
     assert!(error.to_string().contains("standby"), "{error}");
     assert_eq!(error.kind(), FailureKind::Rejected);
     assert_eq!(error.delivery(), Delivery::NotSent);
-    // A pooler can lead a connection that was checked to another server.
+    // The routine checks too, because a pooler can reroute a validated connection to another
+    // server.
     let error = server.sql(&acquire_sql("r", "mine")).unwrap_err();
     assert!(error.to_string().contains("standby"), "{error}");
 
@@ -350,14 +357,14 @@ async fn a_standby_does_not_vote_until_it_is_promoted() {
 }
 
 #[tokio::test]
-async fn delayed_writes_cause_a_warning_and_the_strict_setting_rejects_them() {
+async fn non_durable_commits_warn_and_strict_mode_rejects_them() {
     for setting in ["synchronous_commit", "fsync"] {
         let server = PostgresOptions::new().set(setting, "off").start().unwrap();
         let node = open(&server.url());
         let transcript = Transcript::default();
         let builder = builder().node(node).observer(transcript.clone());
         let _guard = builder.build().unwrap().lock("r").await.unwrap();
-        transcript.check(&["can lose held locks in a crash"]);
+        transcript.assert_no_secrets(&["can lose held locks in a crash"]);
 
         let strict = with_test_timeouts(config(&server.url()).strict());
         let name = resource("free");
@@ -378,9 +385,9 @@ async fn delayed_writes_cause_a_warning_and_the_strict_setting_rejects_them() {
     }
 }
 
-/// Releases do not wait for the disk. That setting must end with their transaction.
+/// Releases commit asynchronously, and that setting must not leak into later transactions.
 #[tokio::test]
-async fn a_grant_and_its_extension_survive_a_crash() {
+async fn acquire_and_extension_survive_a_crash() {
     let options = PostgresOptions::new().set("wal_writer_delay", "10s");
     let mut server = options.start().unwrap();
     let node = open(&server.url());
@@ -399,7 +406,7 @@ async fn a_grant_and_its_extension_survive_a_crash() {
 }
 
 #[tokio::test]
-async fn names_with_nul_or_sql_are_kept_apart_and_never_put_into_statements() {
+async fn names_with_nul_or_sql_injection_stay_distinct_and_parameterized() {
     let options = PostgresOptions::new()
         .set("log_statement", "all")
         .set("log_parameter_max_length", "0");

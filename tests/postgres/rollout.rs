@@ -1,4 +1,5 @@
-//! Runs the leader of `docs/migrating.md`, which also holds the advisory lock of an older release.
+//! Runs the rollout example from `docs/migrating.md` against a real PostgreSQL server. Its leader
+//! also holds the advisory lock that the application's previous release uses.
 
 use std::{
     future::pending,
@@ -15,13 +16,13 @@ use crate::support::{LONG, connect, redlock, wait_until};
 include!("rollout/example.rs");
 
 #[test]
-fn the_book_has_the_code_that_is_tested() {
+fn book_matches_tested_example() {
     assert!(include_str!("../../docs/migrating.md").contains(include_str!("rollout/example.rs")));
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn it_blocks_no_index_while_it_waits_and_steps_down_when_its_connection_goes_silent() {
+async fn candidate_does_not_block_create_index_and_steps_down_if_connection_hangs() {
     let server = Postgres::start().unwrap();
     let proxy = server.proxy().unwrap();
     let advisory_url = proxy.url() + "?application_name=new";
@@ -35,29 +36,29 @@ async fn it_blocks_no_index_while_it_waits_and_steps_down_when_its_connection_go
     execute("CREATE TABLE orders (id int); SELECT pg_advisory_lock(42)").await;
 
     let scenario = async {
-        let asks = "SELECT count(*) > 0 FROM pg_stat_activity
+        let has_tried_lock = "SELECT count(*) > 0 FROM pg_stat_activity
             WHERE application_name = 'new' AND query LIKE '%advisory_lock%'";
-        wait_until("the new release waits", async || {
-            server.sql(asks).unwrap() == "t"
+        wait_until("the new release is waiting", async || {
+            server.sql(has_tried_lock).unwrap() == "t"
         })
         .await;
         execute("CREATE INDEX CONCURRENTLY ON orders (id)").await;
         assert_eq!(server.log().matches("deadlock").count(), 0);
-        assert!(!is_working());
+        assert!(!is_leading());
 
         execute("SELECT pg_advisory_unlock(42)").await;
-        wait_until("the new release works", async || is_working()).await;
+        wait_until("the new release is leading", async || is_leading()).await;
         proxy.set(Direction::Requests, Flow::Hold);
-        wait_until("it steps down", async || !is_working()).await;
+        wait_until("the leader steps down", async || !is_leading()).await;
     };
     let redlock = redlock(&server.url());
     tokio::select! {
-        result = take_part(&redlock, &advisory_url) => panic!("the election has ended: {result:?}"),
+        result = campaign(&redlock, &advisory_url) => panic!("the election exited: {result:?}"),
         () = scenario => {}
     }
 }
 
-/// The leader's work owns a clone of this.
+/// `lead` holds a clone while it runs, so the reference count shows whether there is a leader.
 static WORK: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
 
 async fn lead(_: Term) -> anyhow::Result<()> {
@@ -65,6 +66,6 @@ async fn lead(_: Term) -> anyhow::Result<()> {
     pending().await
 }
 
-fn is_working() -> bool {
+fn is_leading() -> bool {
     Arc::strong_count(&WORK) > 1
 }

@@ -1,4 +1,5 @@
-//! Finding the current version of a row: beside an old snapshot, and during an update.
+//! Verifies that requests find a row's current version despite long-lived snapshots and concurrent
+//! updates, by calling the SQL routines directly on a real PostgreSQL server.
 
 use std::pin::pin;
 
@@ -14,46 +15,47 @@ use crate::support::{begin_with, connect, open, wait_until};
 const FIRST: &str = "000000000000001:0000000000:99999";
 const SECOND: &str = "000000000000002:0000000000:99999";
 
-/// How often the lock is used beside the snapshot.
-const USES: u32 = 500;
+/// The number of lock/unlock cycles to run while the snapshot is open.
+const CYCLES: u32 = 500;
 
-/// The server also checks its primary key at each grant. That is not counted, and still grows.
+/// The server also checks the primary key on every acquisition. That cost isn't counted here, and
+/// it still grows with the number of old versions.
 #[tokio::test]
-async fn no_request_reads_the_old_versions_that_a_snapshot_keeps() {
+async fn requests_do_not_scan_old_row_versions() {
     let (server, _) = install();
-    // Each connection keeps the plans that it has made while the table had one row.
+    // This connection caches plans that were made while the table had a single row.
     let early = connect(&server).await;
     run_all_steps(&early).await;
     server.sql("VACUUM ANALYZE redlocks.locks").unwrap();
     run_all_steps(&early).await;
     let _snapshot = take_snapshot(&server).await;
-    use_many_times(&server).await;
+    run_lock_cycles(&server).await;
     // By now, the primary key is the smallest index.
     let late = connect(&server).await;
     run_all_steps(&late).await;
     add_other_rows(&server);
 
     for client in [early, late] {
-        // Otherwise, `watch` would not write.
+        // Clear the flag so that `watch` has to write.
         let unwatch = "UPDATE redlocks.locks SET watched_until = NULL WHERE name = 'r'";
         server.sql(unwatch).unwrap();
         let mut counts = Vec::new();
         for step in steps() {
-            let (answer, rows) = count_rows(&client, send(&client, &step.request)).await;
-            step.check(&answer);
+            let (response, rows) = count_rows(&client, send(&client, &step.request)).await;
+            step.assert_response(&response);
             counts.push((step.name, rows));
         }
         assert!(counts.iter().all(|(_, rows)| *rows < 50), "{counts:?}");
     }
 }
 
-/// This fails if the statement can use the index on `id` and `granted_at`.
+/// Fails if the planner can use the `(id, granted_at)` index for the fencing statement.
 #[tokio::test]
-async fn the_check_in_a_transaction_finds_its_row_by_the_token() {
+async fn fencing_statement_finds_row_by_token() {
     let (server, node) = install();
     let _snapshot = take_snapshot(&server).await;
     add_other_rows(&server);
-    use_many_times(&server).await;
+    run_lock_cycles(&server).await;
     let client = connect(&server).await;
     assert_eq!(send(&client, &acquire("mine")).await["granted"], true);
     let sql = node.fence_sql();
@@ -64,7 +66,7 @@ async fn the_check_in_a_transaction_finds_its_row_by_the_token() {
 }
 
 #[tokio::test]
-async fn a_clock_that_was_set_back_changes_no_answer() {
+async fn backward_clock_jump_does_not_affect_responses() {
     let (server, _) = install();
     let client = connect(&server).await;
     run_all_steps(&client).await;
@@ -74,52 +76,52 @@ async fn a_clock_that_was_set_back_changes_no_answer() {
     run_all_steps(&client).await;
 }
 
-/// Each request is paused after it has found the row, and an update commits before it continues.
+/// Pauses each request after it finds the row, and commits an update before letting it continue.
 #[tokio::test]
-async fn a_row_that_has_just_been_updated_is_at_worst_busy() {
+async fn concurrent_update_at_worst_requires_a_retry() {
     let (server, _) = install();
     let client = connect(&server).await;
     run_all_steps(&client).await;
-    server.sql(PAUSE_IN_A_SEARCH).unwrap();
+    server.sql(PAUSE_IN_LOOKUP).unwrap();
     let other = connect(&server).await;
-    // The row is skipped if the request has already locked it.
+    // Skip the row if the request has already locked it.
     let update = "UPDATE redlocks.locks SET name = name
         WHERE id IN (SELECT id FROM redlocks.locks FOR NO KEY UPDATE SKIP LOCKED)";
     let is_paused = "SELECT FROM pg_locks WHERE NOT granted";
 
-    for search in 1..=3 {
+    for lookup in 1..=3 {
         let mut pauses = 0;
         for step in steps() {
-            let pause = format!("SELECT setval('searches', -{search}), pg_advisory_lock(1)");
+            let pause = format!("SELECT setval('searches', -{lookup}), pg_advisory_lock(1)");
             other.batch_execute(&pause).await.unwrap();
             let mut request = pin!(send(&client, &step.request));
             let paused = wait_until("the request is paused", async || {
                 !other.query(is_paused, &[]).await.unwrap().is_empty()
             });
-            // Some requests need fewer searches.
-            let early_answer = select! {
-                answer = &mut request => Some(answer),
+            // Requests that need fewer lookups finish without pausing.
+            let early_response = select! {
+                response = &mut request => Some(response),
                 () = paused => None,
             };
-            pauses += u32::from(early_answer.is_none());
+            pauses += u32::from(early_response.is_none());
             other.batch_execute(update).await.unwrap();
             let resume = "SELECT pg_advisory_unlock(1)";
             other.batch_execute(resume).await.unwrap();
-            let mut answer = match early_answer {
-                Some(answer) => answer,
+            let mut response = match early_response {
+                Some(response) => response,
                 None => request.await,
             };
-            if answer["busy"] == "row" {
-                answer = send(&client, &step.request).await;
+            if response["busy"] == "row" {
+                response = send(&client, &step.request).await;
             }
-            step.check(&answer);
+            step.assert_response(&response);
         }
-        assert!(pauses > 0, "{search}");
+        assert!(pauses > 0, "{lookup}");
     }
 }
 
-/// Makes `_find` wait for the advisory lock 1 when the sequence `searches` reaches 0.
-const PAUSE_IN_A_SEARCH: &str = "
+/// Makes `_find` block on advisory lock 1 when the `searches` sequence reaches 0.
+const PAUSE_IN_LOOKUP: &str = "
     CREATE SEQUENCE searches MINVALUE -10;
     ALTER FUNCTION redlocks.locks_v1_find RENAME TO find;
     CREATE FUNCTION redlocks.locks_v1_find(id bytea) RETURNS tid
@@ -133,7 +135,7 @@ const PAUSE_IN_A_SEARCH: &str = "
         RETURN place;
     END $$";
 
-/// A request for the lock `r`, and the fields that its answer must have.
+/// A request for lock `r`, and the fields expected in its response.
 struct Step {
     name: &'static str,
     request: Value,
@@ -141,15 +143,16 @@ struct Step {
 }
 
 impl Step {
-    fn check(&self, answer: &Value) {
-        assert_eq!(answer["busy"], Value::Null, "{}", self.name);
+    fn assert_response(&self, response: &Value) {
+        assert_eq!(response["busy"], Value::Null, "{}", self.name);
         for (field, value) in self.expected.as_object().unwrap() {
-            assert_eq!(answer[field], *value, "{}: {answer}", self.name);
+            assert_eq!(response[field], *value, "{}: {response}", self.name);
         }
     }
 }
 
-/// Each kind of request for a lock with waiters. The lock is free before and after them.
+/// Returns a sequence that exercises every kind of request on a contended lock. The lock starts and
+/// ends up free.
 #[rustfmt::skip]
 fn steps() -> Vec<Step> {
     let step = |name, request, expected| Step { name, request, expected };
@@ -195,7 +198,7 @@ fn acquire(token: &str) -> Value {
 
 async fn run_all_steps(client: &Client) {
     for step in steps() {
-        step.check(&send(client, &step.request).await);
+        step.assert_response(&send(client, &step.request).await);
     }
 }
 
@@ -210,7 +213,8 @@ async fn send(client: &Client, request: &Value) -> Value {
     serde_json::from_str::<Value>(row.get(0)).unwrap()[0].take()
 }
 
-/// Without autovacuum, the plans do not depend on how long the test takes.
+/// Starts a server and creates the lock table. Autovacuum is disabled so that query plans don't
+/// depend on how long the test takes.
 fn install() -> (Postgres, PostgresNode) {
     let options = PostgresOptions::new().set("autovacuum", "off");
     let server = options.set("synchronous_commit", "off").start().unwrap();
@@ -230,9 +234,9 @@ fn add_other_rows(server: &Postgres) {
     server.sql(sql).unwrap();
 }
 
-async fn use_many_times(server: &Postgres) {
+async fn run_lock_cycles(server: &Postgres) {
     let client = connect(server).await;
-    for number in 0..USES {
+    for number in 0..CYCLES {
         let token = number.to_string();
         for request in [acquire(&token), json!({"op": "release", "token": token})] {
             assert_eq!(send(&client, &request).await["granted"], true);
@@ -240,7 +244,7 @@ async fn use_many_times(server: &Postgres) {
     }
 }
 
-/// Runs a statement, and counts the rows and index entries that its scans read.
+/// Runs a statement and counts the rows and index entries that it scans.
 async fn count_rows<T>(client: &Client, statement: impl Future<Output = T>) -> (T, i64) {
     let sql = "SELECT sum(pg_stat_get_xact_tuples_returned(oid))::bigint FROM pg_class
         WHERE relnamespace = 'redlocks'::regnamespace";

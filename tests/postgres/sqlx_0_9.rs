@@ -1,15 +1,15 @@
-//! The tests of the files below for this version.
+//! Runs the SQLx tests with SQLx 0.9 against a real PostgreSQL server.
 
 use ::sqlx_0_9 as sqlx;
 
-#[allow(clippy::duplicate_mod, reason = "one source serves both versions")]
+#[allow(clippy::duplicate_mod, reason = "compiled once per SQLx version")]
 #[path = "sqlx_pool.rs"]
 mod sqlx_pool;
 
-#[allow(clippy::duplicate_mod, reason = "one source serves both versions")]
+#[allow(clippy::duplicate_mod, reason = "compiled once per SQLx version")]
 #[path = "sqlx_pool_rules.rs"]
 mod sqlx_pool_rules;
 
-#[allow(clippy::duplicate_mod, reason = "one source serves both versions")]
+#[allow(clippy::duplicate_mod, reason = "compiled once per SQLx version")]
 #[path = "sqlx_transactions.rs"]
 mod sqlx_transactions;

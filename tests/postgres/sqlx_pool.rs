@@ -1,4 +1,5 @@
-//! Nodes for a pool of sqlx. The parent module selects its version.
+//! Verifies nodes created from an SQLx pool against a real PostgreSQL server. The parent module
+//! selects the SQLx version.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use super::sqlx::{
     postgres::{PgConnectOptions, PgPoolOptions},
 };
 use crate::{
-    commits::{WAITING, lose_the_standby, waiting},
+    commits::{BLOCKED_COMMITS, blocked_commits, require_missing_standby},
     conformance::{OnPostgres, SKIPPED_RULES},
     support::{LONG, MS, acquire, builder, hour, resource, token, wait_until, with_test_timeouts},
 };
@@ -30,7 +31,8 @@ fn pool(url: &str) -> PgPool {
         .unwrap()
 }
 
-/// sqlx keeps trying to reach a server that is down, so tests of that wait for the connect timeout.
+/// Opens a node with a short connect timeout. SQLx keeps retrying an unreachable server, so outage
+/// tests have to wait for the whole timeout.
 fn open_in(url: &str, schema: &str) -> PostgresNode {
     let config = PostgresConfig::from(pool(url)).connect_timeout(5_000 * MS);
     PostgresNode::new(config.response_timeout(LONG).schema(schema)).unwrap()
@@ -52,10 +54,10 @@ async fn all_rules_hold() {
 }
 
 #[tokio::test]
-async fn locks_are_renewed_and_handed_over_while_the_pool_is_exhausted() {
+async fn renewal_and_handoff_work_while_pool_is_exhausted() {
     let server = Postgres::start().unwrap();
     let pool = pool(&server.url());
-    let _only = pool.acquire().await.unwrap();
+    let _only_connection = pool.acquire().await.unwrap();
     let [holder, waiter] = [(); 2].map(|()| {
         builder()
             .node(with_test_timeouts(pool.clone()))
@@ -64,8 +66,8 @@ async fn locks_are_renewed_and_handed_over_while_the_pool_is_exhausted() {
     });
     let guard = holder.lock("r").await.unwrap();
     let next = tokio::spawn(waiter.lock("r").into_future());
-    // Only a waiter that is notified takes a ticket so soon.
-    wait_until("it waits", async || {
+    // A waiter only joins the queue this early if it can receive notifications.
+    wait_until("the waiter is queued", async || {
         holder.inspect("r").await.unwrap().waiting() == 1
     })
     .await;
@@ -75,7 +77,7 @@ async fn locks_are_renewed_and_handed_over_while_the_pool_is_exhausted() {
 }
 
 #[tokio::test]
-async fn the_node_uses_the_hooks_and_the_current_password_of_the_pool() {
+async fn node_uses_pool_hooks_and_rotated_password() {
     let server = Postgres::start().unwrap();
     server
         .sql("CREATE ROLE app SUPERUSER LOGIN PASSWORD 'first'")
@@ -96,16 +98,16 @@ async fn the_node_uses_the_hooks_and_the_current_password_of_the_pool() {
 
     server.sql("ALTER ROLE app PASSWORD 'second'").unwrap();
     pool.set_connect_options(server.url_for("app", "second").parse().unwrap());
-    let end = "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'hooked'";
-    assert_eq!(server.sql(end).unwrap(), "t");
-    wait_until("the node votes", async || {
+    let terminate = "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'hooked'";
+    assert_eq!(server.sql(terminate).unwrap(), "t");
+    wait_until("the node reconnects", async || {
         node.inspect(&resource("r")).await.is_ok()
     })
     .await;
 }
 
 #[test]
-fn certificates_for_a_pool_are_an_error() {
+fn tls_root_certificates_cannot_be_combined_with_pool() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _context = runtime.enter();
     let config = PostgresConfig::from(pool("postgres://db")).root_certificates("pinned");
@@ -115,7 +117,7 @@ fn certificates_for_a_pool_are_an_error() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn the_error_says_why_the_pool_cannot_connect() {
+async fn pool_connect_error_includes_cause() {
     let mut server = Postgres::start().unwrap();
     server.kill();
     let error = open(&server.url())
@@ -126,16 +128,16 @@ async fn the_error_says_why_the_pool_cannot_connect() {
 }
 
 #[tokio::test]
-async fn no_client_runs_the_statement_of_another_behind_a_pooler() {
+async fn prepared_statements_do_not_collide_behind_pooler() {
     let server = PostgresOptions::new()
         .set("default_transaction_isolation", "serializable")
         .start()
         .unwrap();
     let pooler = PgBouncer::start(&server).unwrap();
-    // The statements of these clients differ only in their table.
+    // The clients' statements differ only in which table they use.
     let client = async |table: &str| {
         let options = pooler.url().parse::<PgConnectOptions>().unwrap();
-        // PgBouncer rejects this start-up parameter.
+        // PgBouncer rejects this startup parameter.
         let pool = PgPoolOptions::new().connect_lazy_with(options.extra_float_digits(None));
         let node = with_test_timeouts(PostgresConfig::from(pool).schema(table));
         for number in 0..50 {
@@ -151,20 +153,23 @@ async fn no_client_runs_the_statement_of_another_behind_a_pooler() {
 }
 
 #[tokio::test]
-async fn a_grant_commits_once_and_counts_unless_its_waiting_process_is_terminated() {
+async fn acquire_waiting_for_standby_succeeds_if_cancelled_and_fails_if_terminated() {
     let server = Postgres::start().unwrap();
     let node = with_test_timeouts(pool(&server.url()));
     assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
-    lose_the_standby(&server).await;
+    require_missing_standby(&server).await;
     let mine = token("mine");
     for (signal, expected) in [
         ("pg_cancel_backend", Some(Vote::granted())),
         ("pg_terminate_backend", None),
     ] {
         let (vote, ()) = tokio::join!(node.acquire(resource(signal), &mine, hour()), async {
-            wait_until("the commit waits", async || waiting(&server) == 1).await;
+            wait_until("the commit is blocked", async || {
+                blocked_commits(&server) == 1
+            })
+            .await;
             server
-                .sql(&format!("SELECT {signal}(pid) {WAITING}"))
+                .sql(&format!("SELECT {signal}(pid) {BLOCKED_COMMITS}"))
                 .unwrap();
         });
         assert_eq!(vote.ok(), expected);

@@ -1,4 +1,5 @@
-//! The connections of a node follow the rules of their pool.
+//! Verifies that a node's connections follow its SQLx pool's connect options, limits and shutdown,
+//! against a real PostgreSQL server.
 
 use futures::StreamExt;
 use redlock_testkit::NodeExt;
@@ -25,7 +26,7 @@ async fn wait_for_connections(server: &Postgres, count: usize) {
 }
 
 #[tokio::test]
-async fn a_rotated_role_keeps_the_locks() {
+async fn locks_survive_role_rotation() {
     let server = Postgres::start().unwrap();
     let pool = PgPool::connect_lazy(&server.url_for("first", "secret")).unwrap();
     let node = with_test_timeouts(pool.clone());
@@ -44,7 +45,7 @@ async fn a_rotated_role_keeps_the_locks() {
 }
 
 #[tokio::test]
-async fn the_node_follows_its_pool_to_another_database() {
+async fn node_follows_pool_to_another_database() {
     let [old, new] = [(); 2].map(|()| Postgres::start().unwrap());
     let pool = PgPool::connect_lazy(&old.url()).unwrap();
     let node = with_test_timeouts(pool.clone());
@@ -60,7 +61,7 @@ async fn the_node_follows_its_pool_to_another_database() {
 }
 
 #[tokio::test]
-async fn an_old_connection_is_used_until_the_server_accepts_a_new_one() {
+async fn connection_past_max_lifetime_is_used_until_reconnect_succeeds() {
     let server = Postgres::start().unwrap();
     server
         .sql("CREATE USER app SUPERUSER PASSWORD 'secret'")
@@ -77,7 +78,7 @@ async fn an_old_connection_is_used_until_the_server_accepts_a_new_one() {
         assert_eq!(vote.unwrap(), Vote::granted());
     };
     let refused_at = server.sql("ALTER ROLE app NOLOGIN; SELECT now()").unwrap();
-    wait_until("a login is refused", async || {
+    wait_until("authentication fails", async || {
         server.log().contains("not permitted to log in")
     })
     .await;
@@ -97,7 +98,7 @@ async fn an_old_connection_is_used_until_the_server_accepts_a_new_one() {
 }
 
 #[tokio::test]
-async fn idle_connections_are_closed_but_not_a_listener_with_waiters() {
+async fn idle_timeout_closes_connections_except_active_listener() {
     let server = Postgres::start().unwrap();
     let options = PgPoolOptions::new().idle_timeout(100 * MS);
     let node = with_test_timeouts(options.connect_lazy(&server.url()).unwrap());
@@ -110,7 +111,7 @@ async fn idle_connections_are_closed_but_not_a_listener_with_waiters() {
 }
 
 #[tokio::test]
-async fn a_closed_pool_acquires_nothing_and_lets_its_database_be_dropped() {
+async fn closed_pool_rejects_acquires_and_does_not_block_drop_database() {
     let server = Postgres::start().unwrap();
     server.sql("CREATE DATABASE postgres_test").unwrap();
     let pool = PgPool::connect_lazy(&format!("{}_test", server.url())).unwrap();
@@ -122,7 +123,7 @@ async fn a_closed_pool_acquires_nothing_and_lets_its_database_be_dropped() {
     });
     let guard = holder.lock("r").await.unwrap();
     tokio::spawn(waiter.lock("r").into_future());
-    wait_until("it waits", async || {
+    wait_until("the waiter is queued", async || {
         holder.inspect("r").await.unwrap().waiting() == 1
     })
     .await;
@@ -141,7 +142,7 @@ async fn a_closed_pool_acquires_nothing_and_lets_its_database_be_dropped() {
 }
 
 #[tokio::test]
-async fn a_job_is_marked_after_its_pool_was_closed() {
+async fn job_is_marked_done_after_pool_closes() {
     let server = Postgres::start().unwrap();
     let proxy = server.proxy().unwrap();
     let pool = PgPool::connect_lazy(&proxy.url()).unwrap();
@@ -152,7 +153,7 @@ async fn a_job_is_marked_after_its_pool_was_closed() {
     let job = async |_| {
         pool.close().await;
         wait_for_connections(&server, 0).await;
-        // Connecting makes the first request for the mark time out.
+        // Slow down the reconnect so that the first attempt to mark the job as done times out.
         proxy.set(Direction::Replies, Flow::Delay(150 * MS));
     };
     assert_eq!(locks.once("job", 1, HOUR).run(job).await.unwrap(), Some(()));

@@ -1,4 +1,4 @@
-//! `FenceTransaction`.
+//! Verifies `FenceTransaction` with SQLx transactions on a real PostgreSQL server.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -10,7 +10,7 @@ use super::sqlx::{self, Executor, PgPool};
 use crate::support::{builder, expire, open, redlock, with_test_timeouts};
 
 #[tokio::test]
-async fn each_resource_is_checked_and_pinned_with_the_key_prefix() {
+async fn fencing_checks_and_pins_every_resource_with_key_prefix() {
     let server = Postgres::start().unwrap();
     let pool = PgPool::connect_lazy(&server.url()).unwrap();
     let locks = builder()
@@ -39,19 +39,19 @@ async fn each_resource_is_checked_and_pinned_with_the_key_prefix() {
 }
 
 #[tokio::test]
-async fn a_failed_statement_and_further_nodes_are_not_reported_as_a_loss() {
+async fn sql_and_config_errors_are_not_reported_as_lock_loss() {
     let server = Postgres::start().unwrap();
     let pool = PgPool::connect_lazy(&server.url()).unwrap();
     let locks = redlocks::open(server.url()).unwrap();
     let guard = redlock(&server.url()).lock("r").await.unwrap();
     let mut transaction = pool.begin().await.unwrap();
 
-    let several = builder()
+    let multi = builder()
         .node(open(&server.url()))
         .node(open("postgres://other"))
         .build()
         .unwrap();
-    let result = several.fence(&mut transaction, &guard.lease()).await;
+    let result = multi.fence(&mut transaction, &guard.lease()).await;
     assert!(matches!(result, Err(Error::Config(_))), "{result:?}");
 
     transaction
@@ -66,7 +66,7 @@ async fn a_failed_statement_and_further_nodes_are_not_reported_as_a_loss() {
 }
 
 #[tokio::test]
-async fn a_spawned_leader_that_fails_the_check_is_elected_again() {
+async fn spawned_leader_is_reelected_after_failed_fencing_check() {
     let server = Postgres::start().unwrap();
     let pool = PgPool::connect_lazy(&server.url()).unwrap();
     let locks = builder()

@@ -1,4 +1,5 @@
-//! Nodes, connections, and waiting for conditions.
+//! Helpers for opening PostgreSQL nodes and connections, sending requests and manipulating the lock
+//! table.
 
 use redlocks::{
     Redlock,
@@ -9,7 +10,7 @@ use redlocks_tests::postgres::Postgres;
 pub(crate) use redlocks_tests::timeouts::{HOUR, LONG, MS, builder, wait_until};
 use tokio_postgres::{Client, NoTls};
 
-/// Sets timeouts that are longer than a healthy server takes on a busy machine.
+/// Creates a node with generous timeouts, so that tests pass on a loaded machine.
 pub(crate) fn with_test_timeouts(config: impl Into<PostgresConfig>) -> PostgresNode {
     let config = config.into().connect_timeout(LONG).response_timeout(LONG);
     PostgresNode::new(config).unwrap()
@@ -31,12 +32,12 @@ pub(crate) fn deadpool(url: &str) -> deadpool_postgres::Pool {
         .unwrap()
 }
 
-/// A client with its own connections, as another process would have.
+/// Returns a client with its own connections, standing in for a separate process.
 pub(crate) fn redlock(url: &str) -> Redlock {
     builder().node(open(url)).build().unwrap()
 }
 
-/// A connection of the test itself.
+/// Opens a raw connection for the test's own statements.
 pub(crate) async fn connect(server: &Postgres) -> Client {
     let (client, connection) = tokio_postgres::connect(&server.url(), NoTls).await.unwrap();
     tokio::spawn(connection);
@@ -55,7 +56,7 @@ pub(crate) fn hour() -> Ttl {
     Ttl::new(HOUR).unwrap()
 }
 
-/// Sends an acquire for an hour, which must be answered.
+/// Sends an acquire request with a one-hour TTL and returns the vote, panicking on error.
 pub(crate) async fn acquire(node: &impl LockNode, name: &str, holder: &str) -> Vote {
     use redlock_testkit::NodeExt;
 
@@ -63,7 +64,7 @@ pub(crate) async fn acquire(node: &impl LockNode, name: &str, holder: &str) -> V
     vote.unwrap()
 }
 
-/// The same with a ticket, for the holder `waiter`.
+/// Sends an acquire request like [`acquire`], but with a queue ticket and the token `waiter`.
 pub(crate) async fn acquire_with_ticket(node: &impl LockNode, name: &str, ticket: Ticket) -> Vote {
     let acquire = Operation::Acquire {
         ttl: hour(),
@@ -77,7 +78,7 @@ pub(crate) const fn is_held_by_another(vote: Vote) -> bool {
     matches!(vote, Vote::Refused(Refusal::HeldByAnother { .. }))
 }
 
-/// Ends the lease of a lock, as if its TTL had passed.
+/// Expires a lock, as if its TTL had elapsed.
 pub(crate) fn expire(server: &Postgres, name: &str) {
     let sql = format!(
         "UPDATE redlocks.locks SET expires_at = clock_timestamp() WHERE name = '{name}' RETURNING 1"
@@ -85,8 +86,8 @@ pub(crate) fn expire(server: &Postgres, name: &str) {
     assert_eq!(server.sql(&sql).unwrap(), "1");
 }
 
-/// Makes all rows older, as if this interval had passed.
-pub(crate) fn pass_time(server: &Postgres, interval: &str) {
+/// Backdates every row, as if `interval` had elapsed.
+pub(crate) fn advance_time(server: &Postgres, interval: &str) {
     let times = [
         "expires_at",
         "reserved_until",
@@ -101,21 +102,21 @@ pub(crate) fn pass_time(server: &Postgres, interval: &str) {
     server.sql(&sql).unwrap();
 }
 
-/// Takes a lock with a new client, which then sweeps the table.
+/// Acquires a lock with a new client, which triggers a sweep, and waits for the sweep to finish.
 pub(crate) async fn acquire_and_sweep(server: &Postgres, name: &str) {
     let node = open(&server.url());
     assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
-    // This waits behind the sweep.
+    // This request queues behind the sweep.
     node.inspect(&resource(name)).await.unwrap();
 }
 
-/// The statement with which a node acquires a lock for an hour.
+/// Returns the statement that a node would send to acquire a lock for an hour.
 pub(crate) fn acquire_sql(name: &str, holder: &str) -> String {
     let request = format!(r#""names": ["{name}"], "token": "{holder}", "millis": 3600000"#);
     format!(r#"CALL redlocks.locks_v1_run('[{{"op": "acquire", {request}}}]', NULL)"#)
 }
 
-/// Runs statements in a transaction, and leaves it open.
+/// Runs `sql` in a new transaction and leaves the transaction open.
 pub(crate) async fn begin_with(server: &Postgres, sql: &str) -> Client {
     let client = connect(server).await;
     let sql = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {sql}");
@@ -123,13 +124,13 @@ pub(crate) async fn begin_with(server: &Postgres, sql: &str) -> Client {
     client
 }
 
-/// The names in the table, sorted.
+/// Returns the resource names in the lock table, sorted.
 pub(crate) fn rows(server: &Postgres) -> Vec<String> {
     let names = server.sql("SELECT name FROM redlocks.locks ORDER BY name");
     names.unwrap().lines().map(str::to_owned).collect()
 }
 
-/// Waits until a statement waits for a lock of the server.
+/// Waits until some statement is blocked on a PostgreSQL lock.
 pub(crate) async fn wait_until_blocked(server: &Postgres) {
     let sql = "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted";
     let is_blocked = async || server.sql(sql).unwrap() == "t";

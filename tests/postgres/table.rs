@@ -1,4 +1,4 @@
-//! Creating, naming and sweeping the table.
+//! Verifies how the lock table is created, named, versioned and swept on a real PostgreSQL server.
 
 use futures::future::join_all;
 use redlock_testkit::NodeExt;
@@ -9,12 +9,12 @@ use redlocks::{
 use redlocks_tests::postgres::Postgres;
 
 use crate::support::{
-    acquire, acquire_and_sweep, acquire_sql, config, expire, hour, is_held_by_another, open,
-    pass_time, redlock, resource, rows, token, wait_until, with_test_timeouts,
+    acquire, acquire_and_sweep, acquire_sql, advance_time, config, expire, hour,
+    is_held_by_another, open, redlock, resource, rows, token, wait_until, with_test_timeouts,
 };
 
 #[tokio::test]
-async fn clients_that_start_together_create_the_table_without_errors() {
+async fn concurrent_clients_create_table_without_errors() {
     let server = Postgres::start().unwrap();
     for (table, level) in [("a", "read committed"), ("b", "serializable")] {
         server.set("default_transaction_isolation", level).unwrap();
@@ -46,7 +46,7 @@ async fn free_locks_store_only_finite_timestamps() {
 }
 
 #[tokio::test]
-async fn a_role_that_cannot_create_the_table_gets_one_sentence_with_the_way_out() {
+async fn missing_privileges_error_names_a_working_remedy() {
     let server = Postgres::start().unwrap();
     server
         .sql(r#"CREATE ROLE "My-App" LOGIN PASSWORD 'secret'"#)
@@ -77,7 +77,7 @@ async fn a_role_that_cannot_create_the_table_gets_one_sentence_with_the_way_out(
     }
     let _subscription = node.subscribe_to(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
-    pass_time(&server, "1 hour");
+    advance_time(&server, "1 hour");
     let node = open(&server.url_for("My-App", "secret"));
     assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
     wait_until("the table is swept", async || rows(&server) == ["other"]).await;
@@ -106,7 +106,7 @@ async fn reading_creates_nothing() {
 }
 
 #[tokio::test]
-async fn people_can_read_the_names_and_the_view_shows_no_token() {
+async fn names_are_human_readable_and_view_hides_token() {
     let server = Postgres::start().unwrap();
     let redlock = redlock(&server.url());
     let _guard = redlock.lock("Bücher:7").owner("web-3").await.unwrap();
@@ -132,7 +132,7 @@ async fn people_can_read_the_names_and_the_view_shows_no_token() {
 }
 
 #[tokio::test]
-async fn a_name_outside_the_encoding_of_the_database_can_be_locked_and_listed() {
+async fn name_outside_database_encoding_can_be_locked_and_listed() {
     let server = Postgres::start().unwrap();
     server
         .sql("CREATE DATABASE latin TEMPLATE template0 ENCODING 'LATIN1'")
@@ -147,7 +147,7 @@ async fn a_name_outside_the_encoding_of_the_database_can_be_locked_and_listed() 
 }
 
 #[tokio::test]
-async fn a_table_of_another_format_is_refused() {
+async fn incompatible_table_format_is_rejected() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     server
@@ -162,20 +162,20 @@ async fn a_table_of_another_format_is_refused() {
 }
 
 #[tokio::test]
-async fn routines_of_two_versions_share_the_table() {
+async fn two_routine_versions_share_the_table() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
-    let of_version_2 = |sql: String| server.sql(&sql.replace("_v1_", "_v2_")).unwrap();
-    of_version_2(node.setup_sql());
-    assert!(of_version_2(acquire_sql("theirs", "new")).contains("granted"));
+    let run_as_v2 = |sql: String| server.sql(&sql.replace("_v1_", "_v2_")).unwrap();
+    run_as_v2(node.setup_sql());
+    assert!(run_as_v2(acquire_sql("theirs", "new")).contains("granted"));
 
     assert!(is_held_by_another(acquire(&node, "theirs", "old").await));
     assert_eq!(acquire(&node, "mine", "old").await, Vote::granted());
-    assert!(!of_version_2(acquire_sql("mine", "new")).contains("granted"));
+    assert!(!run_as_v2(acquire_sql("mine", "new")).contains("granted"));
 }
 
 #[tokio::test]
-async fn the_setup_can_run_again_and_keeps_the_locks() {
+async fn setup_is_idempotent_and_keeps_locks() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     server.sql(&node.setup_sql()).unwrap();
@@ -185,7 +185,7 @@ async fn the_setup_can_run_again_and_keeps_the_locks() {
 }
 
 #[tokio::test]
-async fn a_listing_skips_unused_rows_on_the_server() {
+async fn list_skips_unused_rows_on_the_server() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     for name in ["nightly", "weekly"] {
@@ -227,7 +227,7 @@ async fn each_schema_and_table_has_its_own_locks() {
 }
 
 #[tokio::test]
-async fn the_search_path_does_not_select_the_table() {
+async fn search_path_does_not_affect_which_table_is_used() {
     let server = Postgres::start().unwrap();
     server.sql("CREATE SCHEMA other").unwrap();
     let other = open(&format!("{}?options=-csearch_path%3Dother", server.url()));
@@ -237,7 +237,7 @@ async fn the_search_path_does_not_select_the_table() {
 }
 
 #[tokio::test]
-async fn grants_remove_unused_rows_and_keep_held_locks() {
+async fn sweep_removes_unused_rows_and_keeps_held_locks() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     node.notify(&resource("released")).await.unwrap();
@@ -245,19 +245,19 @@ async fn grants_remove_unused_rows_and_keep_held_locks() {
         assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
     }
     expire(&server, "expired");
-    pass_time(&server, "30 minutes");
+    advance_time(&server, "30 minutes");
     acquire_and_sweep(&server, "new").await;
     assert_eq!(rows(&server), ["held", "new"]);
     assert!(is_held_by_another(acquire(&node, "held", "theirs").await));
 
-    // A row that was in use is examined again.
-    pass_time(&server, "2 hours");
+    // A later sweep revisits the rows that were still in use.
+    advance_time(&server, "2 hours");
     acquire_and_sweep(&server, "last").await;
     assert_eq!(rows(&server), ["last"]);
 }
 
 #[tokio::test]
-async fn fences_do_not_go_back_when_their_row_is_removed() {
+async fn fencing_tokens_stay_monotonic_after_row_is_swept() {
     async fn next_fence(node: &PostgresNode) -> Fence {
         let name = resource("r");
         let mine = token("mine");
@@ -270,15 +270,15 @@ async fn fences_do_not_go_back_when_their_row_is_removed() {
     let node = open(&server.url());
     let name = resource("r");
     let mine = token("mine");
-    // As far ahead of the clock as a counter can be.
+    // Raise the counter as far ahead of the clock as it can go.
     let raised = Fence::new(next_fence(&node).await.get() + 3 * DAY);
     let vote = node.raise_fence(&name, &mine, raised).await.unwrap();
     assert_eq!(vote, Vote::granted().with_fence(raised));
     node.release(&name, &mine).await.unwrap();
 
-    // The clock of the server cannot be advanced, so everything else is moved back.
+    // We can't advance the server's clock, so backdate the rows instead.
     for days in 1..=30_u64 {
-        pass_time(&server, "24 hours");
+        advance_time(&server, "24 hours");
         acquire_and_sweep(&server, &days.to_string()).await;
         if !rows(&server).contains(&"r".to_owned()) {
             assert!(next_fence(&node).await.get() + days * DAY > raised.get());

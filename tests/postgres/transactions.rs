@@ -1,4 +1,5 @@
-//! The statement that protects a transaction of the holder: `PostgresNode::fence_sql`.
+//! Verifies that `PostgresNode::fence_sql` protects a holder's transaction from a lock takeover,
+//! against a real PostgreSQL server.
 
 use redlock_testkit::NodeExt;
 use redlocks::{
@@ -10,14 +11,14 @@ use tokio::join;
 use tokio_postgres::{Client, Error, error::SqlState};
 
 use crate::support::{
-    LONG, acquire, acquire_and_sweep, acquire_sql, acquire_with_ticket, begin_with, builder,
-    connect, expire, hour, is_held_by_another, open, pass_time, resource, rows, token, wait_until,
+    LONG, acquire, acquire_and_sweep, acquire_sql, acquire_with_ticket, advance_time, begin_with,
+    builder, connect, expire, hour, is_held_by_another, open, resource, rows, token, wait_until,
     wait_until_blocked,
 };
 
-const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
+const ISOLATION_LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 
-/// Begins a transaction, and takes its snapshot.
+/// Begins a transaction and forces it to take its snapshot.
 async fn begin(server: &Postgres, level: &str) -> Client {
     let client = connect(server).await;
     let sql = format!("BEGIN ISOLATION LEVEL {level}; SELECT 1");
@@ -25,7 +26,7 @@ async fn begin(server: &Postgres, level: &str) -> Client {
     client
 }
 
-/// Whether the statement returns a row for the token `mine`.
+/// Runs the fencing statement with the token `mine`, and returns `true` if it pinned a row.
 async fn pin(transaction: &Client, node: &PostgresNode, name: &str) -> Result<bool, Error> {
     let sql = node.fence_sql();
     let name = name.as_bytes();
@@ -35,10 +36,10 @@ async fn pin(transaction: &Client, node: &PostgresNode, name: &str) -> Result<bo
 }
 
 #[tokio::test]
-async fn an_open_transaction_blocks_a_takeover_beyond_the_ttl() {
+async fn fenced_transaction_blocks_takeover_past_ttl() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
-    for level in LEVELS {
+    for level in ISOLATION_LEVELS {
         let name = level;
         assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
         let transaction = begin(&server, level).await;
@@ -50,13 +51,13 @@ async fn an_open_transaction_blocks_a_takeover_beyond_the_ttl() {
     }
 }
 
-/// The transaction stays open, so a request that waited for it would fail with a timeout.
+/// The transaction stays open, so any request that waited for it would time out.
 #[tokio::test]
-async fn no_request_waits_for_an_open_transaction() {
+async fn requests_do_not_wait_for_fenced_transaction() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     let mine = token("mine");
-    for level in LEVELS {
+    for level in ISOLATION_LEVELS {
         let released = format!("released {level}");
         let reset = format!("reset {level}");
         for name in [&released, &reset] {
@@ -79,22 +80,22 @@ async fn no_request_waits_for_an_open_transaction() {
         let holder = node.reset(&resource(&reset)).await.unwrap();
         assert_eq!(holder.as_ref(), Some(&mine));
 
-        // The grant of another lock sweeps the table.
-        pass_time(&server, "30 days");
+        // Acquiring another lock triggers a sweep.
+        advance_time(&server, "30 days");
         acquire_and_sweep(&server, level).await;
         for name in [&released, &reset] {
             assert!(rows(&server).contains(name));
             assert!(is_held_by_another(acquire(&node, name, "theirs").await));
         }
         transaction.batch_execute("COMMIT").await.unwrap();
-        pass_time(&server, "30 days");
+        advance_time(&server, "30 days");
         acquire_and_sweep(&server, "last").await;
         assert_eq!(rows(&server), ["last"]);
     }
 }
 
 #[tokio::test]
-async fn a_waiter_gets_a_released_lock_after_the_commit() {
+async fn waiter_acquires_released_lock_after_fenced_transaction_commits() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     let redlock = builder().node(node.clone()).key_prefix("app:");
@@ -109,8 +110,8 @@ async fn a_waiter_gets_a_released_lock_after_the_commit() {
     assert!(pin(&transaction, &node, "app:r").await.unwrap());
     assert!(guard.release().await.is_released());
 
-    let several = redlock.lock_all(["free", "r"]);
-    assert!(several.try_acquire().await.unwrap().is_none());
+    let multi = redlock.lock_all(["free", "r"]);
+    assert!(multi.try_acquire().await.unwrap().is_none());
     let free = node.inspect(&resource("app:free")).await.unwrap();
     assert_eq!(free, KeyState::Free);
 
@@ -124,7 +125,7 @@ async fn a_waiter_gets_a_released_lock_after_the_commit() {
 }
 
 #[tokio::test]
-async fn a_former_holder_gets_no_row() {
+async fn fencing_rejects_stale_holder() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     for name in ["expired", "released", "reset", "taken over"] {
@@ -136,7 +137,7 @@ async fn a_former_holder_gets_no_row() {
     expire(&server, "expired");
     expire(&server, "taken over");
     assert_eq!(acquire(&node, "taken over", "next").await, Vote::granted());
-    for level in LEVELS {
+    for level in ISOLATION_LEVELS {
         let transaction = begin(&server, level).await;
         for name in ["expired", "released", "reset", "taken over", "unknown"] {
             assert!(!pin(&transaction, &node, name).await.unwrap(), "{name}");
@@ -145,10 +146,10 @@ async fn a_former_holder_gets_no_row() {
 }
 
 #[tokio::test]
-async fn a_takeover_after_the_start_of_the_transaction_is_noticed() {
+async fn fencing_detects_takeover_after_transaction_begins() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
-    for level in LEVELS {
+    for level in ISOLATION_LEVELS {
         let name = level;
         assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
         let transaction = begin(&server, level).await;
@@ -165,11 +166,11 @@ async fn a_takeover_after_the_start_of_the_transaction_is_noticed() {
 }
 
 #[tokio::test]
-async fn a_renewal_after_the_start_of_the_transaction_is_no_conflict() {
+async fn renewal_after_transaction_begins_does_not_conflict() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     let mine = token("mine");
-    for level in LEVELS {
+    for level in ISOLATION_LEVELS {
         let name = level;
         assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
         let transaction = begin(&server, level).await;
@@ -183,11 +184,11 @@ async fn a_renewal_after_the_start_of_the_transaction_is_no_conflict() {
 }
 
 #[tokio::test]
-async fn the_statement_waits_for_a_takeover_in_progress_and_then_returns_no_row() {
+async fn fencing_waits_for_uncommitted_takeover_then_returns_no_row() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
-    // The statement still sees the unexpired lease.
+    // Until this commits, the fencing statement still sees an unexpired lock.
     let sql = format!(
         "UPDATE redlocks.locks SET expires_at = now(); {}",
         acquire_sql("r", "theirs")
@@ -201,29 +202,29 @@ async fn the_statement_waits_for_a_takeover_in_progress_and_then_returns_no_row(
     assert!(!pinned.unwrap());
 }
 
-/// The statement has its snapshot before the lock changes hands, and reaches the row afterwards.
+/// The statement takes its snapshot before the lock changes hands, but reaches the row afterward.
 #[tokio::test]
-async fn a_takeover_that_races_with_the_statement_is_noticed() {
+async fn fencing_detects_racing_takeover() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
-    for level in LEVELS {
+    for level in ISOLATION_LEVELS {
         let name = level;
         assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
         let takeover = async {
             node.release(resource(name), &token("mine")).await.unwrap();
             assert_eq!(acquire(&node, name, "theirs").await, Vote::granted());
         };
-        assert_noticed(&server, &node, level, takeover).await;
+        assert_takeover_detected(&server, &node, level, takeover).await;
     }
 }
 
-/// The batch of the takeover has shared the row with a pin, so its row locks are in a multixact.
-/// This fails without the index on `id` and `token`.
+/// The batch that takes over the lock has shared the row with a fenced transaction, which puts its
+/// row locks in a multixact. This test fails without the `(id, token)` index.
 #[tokio::test]
-async fn a_takeover_in_a_multixact_is_noticed() {
+async fn fencing_detects_takeover_in_multixact() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
-    for level in LEVELS {
+    for level in ISOLATION_LEVELS {
         let name = level;
         assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
         let takeover = async {
@@ -237,12 +238,13 @@ async fn a_takeover_in_a_multixact_is_noticed() {
             let acquire = acquire_sql(name, "theirs") + "; COMMIT";
             batch.batch_execute(&acquire).await.unwrap();
         };
-        assert_noticed(&server, &node, level, takeover).await;
+        assert_takeover_detected(&server, &node, level, takeover).await;
     }
 }
 
-/// Pauses the statement for the lock with the name `level` during a takeover.
-async fn assert_noticed(
+/// Asserts that the fencing statement detects a takeover that happens while it is paused. `level`
+/// is both the isolation level and the lock's name.
+async fn assert_takeover_detected(
     server: &Postgres,
     node: &PostgresNode,
     level: &str,
@@ -271,17 +273,17 @@ async fn assert_noticed(
 }
 
 #[tokio::test]
-async fn a_pinned_row_is_refused_at_once_and_stores_the_ticket() {
+async fn pinned_row_refuses_acquire_immediately_and_queues_ticket() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     let transaction = begin(&server, "READ COMMITTED").await;
     assert!(pin(&transaction, &node, "r").await.unwrap());
     expire(&server, "r");
-    let answer = server.sql(&acquire_sql("r", "theirs")).unwrap();
+    let response = server.sql(&acquire_sql("r", "theirs")).unwrap();
     assert!(
-        !answer.contains("busy") && !answer.contains("granted"),
-        "{answer}"
+        !response.contains("busy") && !response.contains("granted"),
+        "{response}"
     );
     let ticket = Ticket::after(0, 1, LONG);
     assert!(is_held_by_another(

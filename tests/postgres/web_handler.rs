@@ -1,5 +1,5 @@
-//! The handler of `examples/axum.rs`, with a client that hangs up during the insert and tries
-//! again.
+//! Verifies that the handler in `examples/axum.rs` is cancel safe when a client disconnects
+//! mid-insert and retries. Orders go to a real PostgreSQL server, and the lock is in memory.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -20,19 +20,19 @@ use tokio::{
 use tokio_util::task::TaskTracker;
 
 #[tokio::test]
-async fn a_client_that_hangs_up_and_tries_again_gets_one_order() {
-    assert_eq!(orders_after_a_retry(post(order)).await, 1);
+async fn retry_after_client_disconnect_creates_one_order() {
+    assert_eq!(orders_after_retry(post(order)).await, 1);
 }
 
 #[tokio::test]
-async fn a_handler_that_owns_the_guard_itself_takes_two_orders() {
+async fn cancelled_handler_that_owns_guard_creates_duplicate_order() {
     let handler = |State((redlock, pool, _)): State<AppState>, Path(customer): Path<i64>| {
         order_with_lock(redlock, pool, customer)
     };
-    assert_eq!(orders_after_a_retry(post(handler)).await, 2);
+    assert_eq!(orders_after_retry(post(handler)).await, 2);
 }
 
-async fn orders_after_a_retry(handler: MethodRouter<AppState>) -> i64 {
+async fn orders_after_retry(handler: MethodRouter<AppState>) -> i64 {
     let server = Postgres::start().unwrap();
     server.sql(SLOW_TABLE).unwrap();
     let pool = PgPool::connect(&server.url()).await.unwrap();
@@ -57,11 +57,11 @@ async fn orders_after_a_retry(handler: MethodRouter<AppState>) -> i64 {
     wait_for_inserts(&pool, 1).await;
     first.shutdown().await.unwrap();
     // axum closes the connection when it drops the handler.
-    assert_eq!(answer(first).await, "");
+    assert_eq!(read_response(first).await, "");
 
     select! {
-        answer = answer(send_order(address).await) => {
-            assert!(answer.starts_with("HTTP/1.1 409 "), "{answer}");
+        response = read_response(send_order(address).await) => {
+            assert!(response.starts_with("HTTP/1.1 409 "), "{response}");
         }
         () = wait_for_inserts(&pool, 2) => {}
     }
@@ -71,7 +71,7 @@ async fn orders_after_a_retry(handler: MethodRouter<AppState>) -> i64 {
     count(&pool, "SELECT count(*) FROM example_orders").await
 }
 
-/// Each insert waits for an advisory lock, and keeps it until its commit.
+/// A table whose inserts wait for an advisory lock and hold it until they commit.
 const SLOW_TABLE: &str = "CREATE TABLE example_orders (
     customer BIGINT, delay TEXT DEFAULT pg_advisory_xact_lock_shared(1)::text)";
 
@@ -83,7 +83,7 @@ async fn wait_for_inserts(pool: &PgPool, expected: i64) {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(HANG, wait).await.unwrap();
+    timeout(TEST_TIMEOUT, wait).await.unwrap();
 }
 
 async fn count(pool: &PgPool, query: &str) -> i64 {
@@ -97,11 +97,11 @@ async fn send_order(address: SocketAddr) -> TcpStream {
     stream
 }
 
-async fn answer(mut stream: TcpStream) -> String {
-    let mut answer = String::new();
-    let read = timeout(HANG, stream.read_to_string(&mut answer));
+async fn read_response(mut stream: TcpStream) -> String {
+    let mut response = String::new();
+    let read = timeout(TEST_TIMEOUT, stream.read_to_string(&mut response));
     read.await.unwrap().unwrap();
-    answer
+    response
 }
 
-const HANG: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,4 +1,5 @@
-//! What Redis and PostgreSQL have in common, and moving from one to the other.
+//! Verifies, against real servers, that Redis and PostgreSQL treat reservations alike and that a
+//! running fleet can migrate from one to the other.
 
 use std::cell::Cell;
 
@@ -16,7 +17,7 @@ use tokio::{join, time::sleep};
 
 use crate::support::{MS, builder, hour, open, resource, token, wait_until};
 
-/// A client for these servers.
+/// Returns a client with one node for each URL.
 fn client(redis: &[String], postgres: Option<&str>) -> Redlock {
     let on_redis = |url: &String| with_test_timeouts(RedisNode::open(url).unwrap());
     let builder = builder().nodes(redis.iter().map(on_redis));
@@ -24,10 +25,10 @@ fn client(redis: &[String], postgres: Option<&str>) -> Redlock {
 }
 
 #[tokio::test]
-async fn a_reservation_in_an_unknown_format_counts_as_held_on_both_stores() {
+async fn unknown_reservation_format_counts_as_held_on_both_backends() {
     let redis = Server::start().unwrap();
     let postgres = Postgres::start().unwrap();
-    // This creates the row.
+    // Lock once to create the row.
     let guard = client(&[], Some(&postgres.url())).lock("r").await.unwrap();
     guard.release().await;
     for unknown in ["v2/7", "1:2:3"] {
@@ -46,7 +47,8 @@ async fn a_reservation_in_an_unknown_format_counts_as_held_on_both_stores() {
     }
 }
 
-/// Checks that "r" is refused even to the smallest ticket, and is shown without an error.
+/// Asserts that even the earliest ticket can't acquire `r`, and that it can still be inspected and
+/// listed.
 async fn assert_reserved(node: impl LockNode) {
     let acquire = Operation::Acquire {
         ttl: hour(),
@@ -64,7 +66,7 @@ async fn assert_reserved(node: impl LockNode) {
     assert_eq!(listed.len(), 1);
 }
 
-/// The servers that an instance of a service uses.
+/// The backends that a service instance is configured to use.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 enum Version {
     #[default]
@@ -76,15 +78,15 @@ enum Version {
 
 #[derive(Default)]
 struct Instance {
-    wanted: Cell<Version>,
-    /// The version with which it has last held the lock.
+    desired: Cell<Version>,
+    /// The version that this instance was running when it last held the lock.
     running: Cell<Option<Version>>,
     holds: Cell<u32>,
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_running_fleet_moves_from_redis_to_postgres() {
+async fn rolling_migration_from_redis_to_postgres_preserves_mutual_exclusion() {
     let mut redis = Server::start().unwrap();
     let postgres = Postgres::start().unwrap();
     let redis_urls = [redis.url()];
@@ -95,16 +97,16 @@ async fn a_running_fleet_moves_from_redis_to_postgres() {
 
     let serve = async |instance: &Instance| {
         loop {
-            let version = instance.wanted.get();
+            let version = instance.desired.get();
             let redlock = match version {
                 Version::Redis => client(&redis_urls, None),
                 Version::Both => client(&redis_urls, Some(&postgres_url)),
                 Version::Postgres => client(&[], Some(&postgres_url)),
                 Version::Stopped => return,
             };
-            while instance.wanted.get() == version {
+            while instance.desired.get() == version {
                 let guard = redlock.lock("r").fenced().await.unwrap();
-                assert!(!is_held.replace(true), "two holders");
+                assert!(!is_held.replace(true), "mutual exclusion violated");
                 assert!(last_fence.replace(guard.fence()) < guard.fence());
                 sleep(5 * MS).await;
                 is_held.set(false);
@@ -116,7 +118,7 @@ async fn a_running_fleet_moves_from_redis_to_postgres() {
             assert!(redlock.flush(FLUSH_TIMEOUT).await);
         }
     };
-    let everyone_holds_again = async || {
+    let wait_for_progress = async || {
         for instance in &fleet {
             let before = instance.holds.get();
             let has_held = async || instance.holds.get() >= before + 2;
@@ -126,16 +128,16 @@ async fn a_running_fleet_moves_from_redis_to_postgres() {
     let roll_out = async {
         for version in [Version::Redis, Version::Both, Version::Postgres] {
             for instance in &fleet {
-                instance.wanted.set(version);
+                instance.desired.set(version);
                 let is_replaced = async || instance.running.get() == Some(version);
                 wait_until("the new version gets the lock", is_replaced).await;
-                everyone_holds_again().await;
+                wait_for_progress().await;
             }
         }
         redis.kill();
-        everyone_holds_again().await;
+        wait_for_progress().await;
         for instance in &fleet {
-            instance.wanted.set(Version::Stopped);
+            instance.desired.set(Version::Stopped);
         }
     };
     join!(join_all(fleet.iter().map(serve)), roll_out);

@@ -1,4 +1,5 @@
-//! The script of the example `fenced_redis`.
+//! Verifies that the `fenced_redis` example's script rejects stale fencing tokens on a real Redis
+//! server.
 
 use std::time::Duration;
 
@@ -25,14 +26,14 @@ async fn connect(server: &Server) -> MultiplexedConnection {
         .unwrap()
 }
 
-/// The fences of two successive holders. The lock is in memory, and only the data is on a server.
+/// Returns the fencing tokens of two successive holders of an in-memory lock.
 async fn fences() -> [Fence; 2] {
     let nodes = MemoryNode::cluster(3);
     let client = || Redlock::builder().nodes(nodes.clone()).build().unwrap();
-    fences_of(client(), client()).await
+    successive_fences(client(), client()).await
 }
 
-async fn fences_of(first: Redlock, second: Redlock) -> [Fence; 2] {
+async fn successive_fences(first: Redlock, second: Redlock) -> [Fence; 2] {
     let timeout = Duration::from_secs(60);
     let lock = first
         .lock("r")
@@ -46,15 +47,15 @@ async fn fences_of(first: Redlock, second: Redlock) -> [Fence; 2] {
 }
 
 #[tokio::test]
-async fn a_late_write_is_rejected() {
+async fn stale_fencing_token_is_rejected() {
     let server = Server::start().unwrap();
     let [first, second] = fences().await;
     assert_late_write_is_rejected(&server, first, second).await;
 }
 
-/// The first server stores the lock and the data.
+/// The first server stores both the lock and the data.
 #[tokio::test]
-async fn a_late_write_is_rejected_with_locks_on_real_servers() {
+async fn stale_fencing_token_from_redis_lock_is_rejected() {
     let servers = Servers::start(3).unwrap();
     let client = || {
         let nodes = servers
@@ -62,7 +63,7 @@ async fn a_late_write_is_rejected_with_locks_on_real_servers() {
             .map(|server| RedisNode::open(server.url()).unwrap());
         Redlock::builder().nodes(nodes).build().unwrap()
     };
-    let [first, second] = fences_of(client(), client()).await;
+    let [first, second] = successive_fences(client(), client()).await;
     assert_late_write_is_rejected(&servers[0], first, second).await;
 }
 
@@ -93,7 +94,7 @@ async fn assert_late_write_is_rejected(server: &Server, first: Fence, second: Fe
 }
 
 #[tokio::test]
-async fn without_the_check_a_late_write_is_accepted() {
+async fn late_write_succeeds_without_fencing() {
     let server = Server::start().unwrap();
     let mut connection = connect(&server).await;
     fences().await;
@@ -104,9 +105,9 @@ async fn without_the_check_a_late_write_is_accepted() {
     assert_eq!(value, "first");
 }
 
-/// With less precision, the two largest fences would be equal.
+/// Any loss of precision would make the two largest fencing tokens compare equal.
 #[tokio::test]
-async fn the_largest_fences_are_compared_exactly() {
+async fn largest_fencing_tokens_compare_exactly() {
     let server = Server::start().unwrap();
     let mut connection = connect(&server).await;
     for text in ["first", "again"] {
@@ -124,7 +125,7 @@ async fn the_largest_fences_are_compared_exactly() {
 }
 
 #[tokio::test]
-async fn registering_a_fence_is_enough_to_reject_earlier_holders() {
+async fn registering_fencing_token_rejects_earlier_holders() {
     let server = Server::start().unwrap();
     let mut connection = connect(&server).await;
     let first = Fence::new(33);

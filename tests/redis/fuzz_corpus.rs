@@ -1,4 +1,4 @@
-//! Runs each fuzz target with the inputs that `scripts/fuzz --keep` has kept.
+//! Replays the corpus saved by `scripts/fuzz --keep` through each fuzz target. No server is needed.
 
 use redlocks_tests::fuzz;
 
@@ -10,7 +10,7 @@ fn replay(target: fn(&[u8]), inputs: &str) {
     }
 }
 
-/// Undoes the escapes of Python.
+/// Decodes Python's backslash escapes.
 fn unescape(line: &str) -> Vec<u8> {
     let Some((plain, rest)) = line.split_once('\\') else {
         return line.into();
@@ -26,7 +26,7 @@ fn unescape(line: &str) -> Vec<u8> {
 }
 
 #[test]
-fn escapes_are_undone() {
+fn unescape_decodes_python_escapes() {
     assert_eq!(unescape(r"a\xff\\n\r\n\tb"), b"a\xff\\n\r\n\tb");
 }
 

@@ -1,21 +1,23 @@
-//! Tests on real Redis servers.
+//! Verifies the Redis backend against real Redis servers.
 //!
-//! | module | subject |
+//! | Module | Covers |
 //! |---|---|
-//! | `faults` | a node whose server dies, hangs, rejects requests or answers wrongly |
-//! | `node` | a node on a healthy server |
-//! | `topologies` | a cluster or sentinels as one node |
-//! | `redis_rs`, `fred` | what concerns only one client library |
-//! | `conformance` | the conformance suite, for each kind of node |
-//! | `connections` | nodes on the client, pool or connection of a program |
-//! | `locks` | whole locks on several servers |
-//! | `managed` | locks on servers as managed services run them |
-//! | `examples`, `fenced_value` | the example programs, and the script of `fenced_redis` |
-//! | `harness` | the test servers, the proxy and the outage suite themselves |
+//! | `node` | A single node on a healthy server |
+//! | `faults` | A node whose server crashes, hangs, rejects requests or sends invalid replies |
+//! | `cluster` | Redis Cluster: routing, failover, resharding, listing and notifications |
+//! | `sentinel` | Redis Sentinel: master discovery, authentication and failover |
+//! | `redis_rs`, `fred` | Behavior specific to one client library |
+//! | `conformance` | The conformance suite, run against each kind of node |
+//! | `connections` | Nodes built from the application's own client, pool or connection |
+//! | `locks` | Locks and recipes end to end, including quorum loss and fairness |
+//! | `managed` | Managed service setups: eviction, TLS and credential rotation |
+//! | `examples`, `fenced_value` | The example programs and the `fenced_redis` script |
+//! | `fuzz_corpus` | The saved fuzz inputs, which need no server |
+//! | `harness` | The test servers, proxy and outage suite themselves |
 //!
-//! A test that takes a `redlocks_tests::Adapter` runs once for each client library.
+//! Tests that take a `redlocks_tests::Adapter` run once per client library.
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod cluster;
 mod conformance;

@@ -1,4 +1,4 @@
-//! A run depends only on its seed.
+//! Verifies that the simulator is deterministic: a run depends only on its seed.
 
 use super::{
     fencing::{self, FenceCounters},
@@ -10,7 +10,7 @@ use crate::harness::{Logging, Recorder, Settings, scripted, seed_count};
 
 #[test]
 #[ignore = "slow"]
-fn a_seed_always_gives_the_same_run() {
+fn same_seed_reproduces_run() {
     let scenario = scripted(|recorder| {
         let seed = recorder.seed();
         assert_eq!(hashes(seed, Logging::Hash), hashes(seed, Logging::Lines));
@@ -21,7 +21,7 @@ fn a_seed_always_gives_the_same_run() {
 /// Memory addresses and hash map seeds differ between processes, and must not affect a run.
 #[test]
 #[ignore = "slow"]
-fn a_seed_gives_the_same_run_in_another_process() {
+fn same_seed_reproduces_run_across_processes() {
     let hashes: Vec<String> = (0..seed_count(20, 50))
         .map(|seed| format!("{:?}", hashes(seed, Logging::Hash)))
         .collect();
@@ -30,7 +30,7 @@ fn a_seed_gives_the_same_run_in_another_process() {
         println!("hashes: {hashes}");
         return;
     }
-    let name = "determinism::a_seed_gives_the_same_run_in_another_process";
+    let name = "determinism::same_seed_reproduces_run_across_processes";
     let output = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", name, "--include-ignored", "--nocapture"])
         .env(PRINT_HASHES, "1")
@@ -40,7 +40,7 @@ fn a_seed_gives_the_same_run_in_another_process() {
     assert!(output.contains(&format!("hashes: {hashes}\n")), "{output}");
 }
 
-/// The hash of the log and the number of steps, for several workloads.
+/// Runs four workloads and returns each one's log hash and step count.
 fn hashes(seed: u64, logging: Logging) -> [(u64, u64); 4] {
     let workloads: [fn(&Recorder); 4] = [
         |recorder| operations::run::run(recorder, Settings::valid),

@@ -1,17 +1,19 @@
-//! The example in `docs/design/simulation.md`. Copy this file to start a new scenario.
+//! Verifies mutual exclusion in the simulator when one of three nodes crashes.
+//!
+//! This is the example in `docs/design/simulation.md`. Copy it to start a new scenario.
 
 use futures::future::join_all;
 
 use crate::harness::{Checks, Fleet, Kind, MS, Recorder, Scenario, seed_count};
 
 #[test]
-fn a_crashed_node_causes_no_second_holder() {
+fn mutual_exclusion_survives_node_crash() {
     let scenario = Scenario {
         workload: three_processes_compete,
         faults: one_node_crashes,
         checks: Checks::All,
     };
-    scenario.run(seed_count(100, 1_000)).expect_any("acquired");
+    scenario.run(seed_count(100, 1_000)).assert_saw("acquired");
 }
 
 fn three_processes_compete(recorder: &Recorder, faults: fn(&Fleet)) {

@@ -1,31 +1,32 @@
-//! The lock in a simulation: virtual time, an unreliable network, and nodes and clients that fail.
+//! Deterministic simulation tests, which verify the library against in-memory nodes with virtual
+//! time, an unreliable network, and injected node and client faults.
 //!
-//! Each run depends only on its seed. By default, a test runs a few seeds. These variables change
-//! that:
+//! Each run depends only on its seed. Tests run a few seeds by default, which you can override
+//! with environment variables:
 //!
 //! * `SIM_SEEDS=gate` runs enough seeds to catch every mutant, with a margin.
-//! * `SIM_SEEDS=all` runs up to 100,000 seeds, depending on the test. Use the profile `verify`.
+//! * `SIM_SEEDS=all` runs up to 100,000 seeds, depending on the test. Use the `verify` profile.
 //! * `SIM_SEEDS=n` runs `n` seeds.
 //! * `SEED=n` runs one seed and prints its log.
 //!
-//! | module | subject |
+//! | Module | Covers |
 //! |---|---|
 //! | `example` | the smallest scenario: start here |
-//! | `harness` | the driver, the recorder, and shared nodes and faults |
-//! | `fault_matrix` | every way to use the library, with every ordinary event |
-//! | `operations` | all operations of a plain lock, with all faults |
-//! | `holding` | renewal, and the ways in which a held lock ends |
+//! | `harness` | the driver, the recorder, shared fixtures and fault injection |
+//! | `fault_matrix` | every usage pattern under every routine fault |
+//! | `operations` | random lock operations under random faults, and cancel safety |
+//! | `holding` | renewal, expiry and lock loss |
 //! | `waiting` | notifications, the queue and fairness |
-//! | `multi_lock` | several resources in one lock |
+//! | `multi_lock` | locking multiple resources together |
 //! | `permits` | semaphores and reader-writer locks |
 //! | `jobs` | periods and windows of scheduled jobs |
-//! | `fencing` | fencing tokens without assumptions about time |
-//! | `quarantine` | nodes that restart without their data |
-//! | `overload` | more calls than can be served |
-//! | `rollouts` | changes to the list of nodes |
-//! | `determinism` | a seed always gives the same run |
+//! | `fencing` | fencing tokens without timing assumptions |
+//! | `quarantine` | node restarts with data loss |
+//! | `overload` | load that exceeds capacity |
+//! | `rollouts` | changes to the node list |
+//! | `determinism` | reproducing a run from its seed |
 
-#![expect(clippy::unwrap_used, reason = "a panic in a test is its failure")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod determinism;
 mod example;

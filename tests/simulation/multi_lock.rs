@@ -1,4 +1,5 @@
-//! Overlapping sets of resources, while nodes and the network fail.
+//! Verifies mutual exclusion and deadlock freedom for `lock_all` with overlapping resource sets,
+//! under simulated node and network faults.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,8 +13,8 @@ use redlocks_tests::FLUSH_TIMEOUT;
 
 use crate::harness::{Checks, Kind, Recorder, Scenario, index, seed_count};
 
-/// At any time, a resource has at most one holder, alone or in a set. Tasks that wait for
-/// overlapping sets must not block each other forever.
+/// A resource never has more than one holder, whether it's locked alone or as part of a set, and
+/// tasks waiting for overlapping sets must not deadlock.
 #[test]
 fn overlapping_sets_are_exclusive_and_never_deadlock() {
     let scenario = Scenario {
@@ -23,21 +24,21 @@ fn overlapping_sets_are_exclusive_and_never_deadlock() {
     };
     scenario
         .run(seed_count(1_000, 2_000))
-        .expect_events(&EXPECTED_EVENTS);
+        .assert_saw_all(&EXPECTED_EVENTS);
 }
 
 #[test]
 #[ignore = "slow"]
-fn lost_data_gives_a_resource_of_a_set_two_holders() {
+fn data_loss_breaks_multi_lock_mutual_exclusion() {
     let scenario = Scenario {
         workload: run,
         faults: Persistence::Off,
         checks: Checks::Only(Kind::TooManyHolders),
     };
-    scenario.expect_violation(500);
+    scenario.assert_finds_violation(500);
 }
 
-/// Whether nodes have their data after a crash. Without it, two clients can hold a resource.
+/// Whether nodes keep their data across a crash. If they don't, mutual exclusion can be violated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Persistence {
     On,
@@ -74,11 +75,11 @@ pub(crate) fn run(recorder: &Recorder, persistence: Persistence) {
     sim.block_on(join_all(tasks));
     let flushes = redlocks.iter().map(|redlock| redlock.flush(FLUSH_TIMEOUT));
     assert!(!sim.block_on(join_all(flushes)).contains(&false));
-    let left: usize = cluster.nodes().iter().map(|node| node.keys().len()).sum();
-    // A node without its data can answer a release with "not held" before a delayed acquire sets
+    let leftover: usize = cluster.nodes().iter().map(|node| node.keys().len()).sum();
+    // After losing its data, a node can reply "not held" to a release before a delayed acquire sets
     // the key.
-    if left > 0 && persistence == Persistence::On {
-        recorder.fail(Kind::Leftover, format!("{left} keys are left"));
+    if leftover > 0 && persistence == Persistence::On {
+        recorder.fail(Kind::Leftover, format!("{leftover} keys were left behind"));
     }
 }
 
@@ -96,7 +97,7 @@ fn redlock(cluster: &SimCluster, client: &SimClient, random: &SimRandom, ttl: Du
         .random(Arc::new(SimRandom::new(random.next_u64())))
         .runtime(client.to_runtime())
         .build()
-        .expect("the settings are valid")
+        .expect("settings should be valid")
 }
 
 struct Task {
@@ -109,9 +110,9 @@ struct Task {
 }
 
 impl Task {
-    /// Acquires locks until `end`, and once more after all faults have ended.
+    /// Spawns a task that acquires locks until `end`, then once more after the faults have healed.
     fn start(self, end: Moment) -> oneshot::Receiver<()> {
-        let (done, ended) = oneshot::channel();
+        let (done, finished) = oneshot::channel();
         let client = self.client.clone();
         let work = async move {
             while self.sim.now() < end {
@@ -121,15 +122,15 @@ impl Task {
             self.last_round().await;
             let _ = done.send(());
         };
-        client.spawn(work).expect("the simulation runs");
-        ended
+        client.spawn(work).expect("simulation should be running");
+        finished
     }
 
     fn random(&self) -> &SimRandom {
         self.sim.random()
     }
 
-    /// One to three names in a random order, possibly with duplicates.
+    /// Returns one to three resource names in random order, possibly with duplicates.
     fn names(&self) -> Vec<&'static str> {
         let count = 1 + index(self.random(), 3);
         (0..count)
@@ -137,8 +138,8 @@ impl Task {
             .collect()
     }
 
-    fn up_to(&self, longest: Duration) -> Duration {
-        self.random().between(Duration::ZERO, longest)
+    fn up_to(&self, max: Duration) -> Duration {
+        self.random().between(Duration::ZERO, max)
     }
 
     async fn round(&self) {
@@ -175,7 +176,7 @@ impl Task {
                     other => {
                         self.recorder.fail(
                             Kind::UnexpectedError,
-                            format!("the error of task {} was {other}", self.number),
+                            format!("task {} failed: {other}", self.number),
                         );
                         "other"
                     }
@@ -223,7 +224,7 @@ impl Task {
         }
     }
 
-    /// Without faults, every acquire must succeed.
+    /// Acquires one last lock, which must succeed now that the faults have healed.
     async fn last_round(&self) {
         let timeout = self.ttl * 50;
         match self.redlock.lock_all(self.names()).timeout(timeout).await {
@@ -235,7 +236,7 @@ impl Task {
             Err(error) => {
                 self.recorder.fail(
                     Kind::NoProgress,
-                    format!("task {} makes no progress: {error}", self.number),
+                    format!("task {} made no progress: {error}", self.number),
                 );
             }
         }
@@ -257,7 +258,7 @@ fn network(random: &SimRandom, ttl: Duration) -> Network {
     }
 }
 
-/// Schedules faults of nodes and clients. All faults end at `end`.
+/// Schedules node and client faults, and heals the cluster at `end`.
 fn schedule_faults(
     sim: &SimRuntime,
     cluster: &SimCluster,
@@ -290,8 +291,8 @@ fn schedule_faults(
             }
             _ => {
                 let client = clients[index(random, clients.len())].clone();
-                let by = random.between(Duration::ZERO, ttl * 2);
-                sim.at(start, move || client.freeze(by));
+                let duration = random.between(Duration::ZERO, ttl * 2);
+                sim.at(start, move || client.freeze(duration));
             }
         }
     }

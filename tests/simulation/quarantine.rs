@@ -1,4 +1,4 @@
-//! Nodes restart without their data. A quarantine must prevent two holders.
+//! Verifies that quarantine preserves mutual exclusion when simulated nodes restart with data loss.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use crate::harness::{Checks, Kind, MS, Recorder, Scenario, index, seed_count};
 
 #[test]
 #[ignore = "slow"]
-fn a_quarantine_prevents_two_holders_after_empty_restarts() {
+fn quarantine_preserves_mutual_exclusion_after_data_loss() {
     let scenario = Scenario {
         workload: run,
         faults: |max_ttl| RestartPolicy::Quarantine { max_ttl },
@@ -22,7 +22,7 @@ fn a_quarantine_prevents_two_holders_after_empty_restarts() {
 
 #[test]
 #[ignore = "slow"]
-fn empty_restarts_cause_two_holders_without_a_quarantine() {
+fn data_loss_breaks_mutual_exclusion_without_quarantine() {
     let scenario = Scenario {
         workload: run,
         faults: |_| RestartPolicy::Trust,
@@ -34,8 +34,8 @@ fn empty_restarts_cause_two_holders_without_a_quarantine() {
     }
 }
 
-/// Clients hold, extend and renew a lock, while its nodes restart without their data. All other
-/// assumptions of the lock hold.
+/// Runs clients that hold, extend and renew a lock while nodes restart with data loss. No other
+/// safety assumption is broken.
 fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
     let sim = recorder.sim().clone();
     let random = sim.random();
@@ -47,10 +47,10 @@ fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
         ..Network::default()
     });
     for node in cluster.nodes() {
-        node.restart_policy(policy(Ttl::new(ttl).expect("it is valid")));
+        node.restart_policy(policy(Ttl::new(ttl).expect("TTL should be valid")));
         node.set_clock_rate(0.996 + random.between(Duration::ZERO, MS * 8).as_secs_f64());
     }
-    recorder.nodes_lose_data();
+    recorder.allow_data_loss();
     let horizon = MS * 8000;
     for _ in 0..2 + random.below(5) {
         let start = sim
@@ -71,7 +71,7 @@ fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
         }
     }
     let end = sim.now().saturating_add(horizon);
-    let mut ends = Vec::new();
+    let mut tasks = Vec::new();
     for number in 0..3 {
         let client = sim.client();
         let recorder = recorder.clone();
@@ -83,8 +83,8 @@ fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
             .random(Arc::new(SimRandom::new(random.next_u64())))
             .runtime(client.to_runtime())
             .build()
-            .expect("the settings are valid");
-        let (done, ended) = oneshot::channel::<()>();
+            .expect("settings should be valid");
+        let (done, finished) = oneshot::channel::<()>();
         let sim = sim.clone();
         let worker = client.clone();
         let work = async move {
@@ -101,10 +101,10 @@ fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
             recorder.exited(number);
             drop(done);
         };
-        client.spawn(work).expect("the simulation runs");
-        ends.push(ended);
+        client.spawn(work).expect("simulation should be running");
+        tasks.push(finished);
     }
-    sim.block_on(join_all(ends));
+    sim.block_on(join_all(tasks));
 }
 
 async fn hold(

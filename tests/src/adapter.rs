@@ -1,17 +1,18 @@
-//! A client library as a value, so that a test is written and compiled once for all of them.
+//! Selects the Redis client library at run time, so that a test is written and compiled once for
+//! all libraries.
 //!
 //! ```no_run
 //! use redlocks_tests::{Adapter, each_adapter, server::Server};
 //!
-//! // The tests `a_new_server_is_usable::redis_rs` and `a_new_server_is_usable::fred`.
-//! each_adapter!(a_new_server_is_usable);
-//! async fn a_new_server_is_usable(adapter: Adapter) {
+//! // Generates `new_server_is_usable::redis_rs` and `new_server_is_usable::fred`.
+//! each_adapter!(new_server_is_usable);
+//! async fn new_server_is_usable(adapter: Adapter) {
 //!     let server = Server::start().unwrap();
 //!     adapter.node(&server).check().await.unwrap();
 //! }
 //! ```
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod any_connection;
 pub mod clients;
@@ -27,7 +28,7 @@ use redlocks::{
 pub use self::any_connection::{AnyConnection, AnyNode, any_node};
 use crate::server::{Sentinel, Server};
 
-/// Long enough for a busy machine. If a test reaches this timeout, something is wrong.
+/// A timeout that only a broken test should hit, even on a loaded machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client library, and the protocol that [`Adapter::node`] uses.
@@ -42,9 +43,9 @@ pub enum Adapter {
 /// A version of the Redis protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// The default of both libraries.
+    /// The default in both libraries.
     Resp2,
-    /// Needs Redis 6 or newer.
+    /// Requires Redis 6 or later.
     Resp3,
 }
 
@@ -54,7 +55,7 @@ impl Adapter {
     /// The `fred` crate with its default protocol.
     pub const FRED: Self = Self::Fred(Protocol::Resp2);
 
-    /// The protocol that [`node`](Self::node) uses without TLS.
+    /// Returns the protocol that [`node`](Self::node) uses without TLS.
     #[must_use]
     pub const fn protocol(self) -> Protocol {
         match self {
@@ -62,7 +63,8 @@ impl Adapter {
         }
     }
 
-    /// A [patient] node for this server. It trusts the server's certificate.
+    /// Creates a node with [test timeouts](with_test_timeouts) that connects to `server` and trusts
+    /// its certificate.
     #[must_use]
     pub fn node(self, server: &Server) -> AnyNode {
         let url = server.url();
@@ -78,23 +80,25 @@ impl Adapter {
         }
     }
 
-    /// A [patient] node for the server, cluster or sentinels at this URL.
+    /// Creates a node with [test timeouts](with_test_timeouts) from a server, Cluster or Sentinel
+    /// URL.
     #[must_use]
     pub fn open(self, url: &str) -> AnyNode {
         with_test_timeouts(self.try_open(url).unwrap())
     }
 
-    /// A node with the default timeouts, as from [`Node::open`].
+    /// Creates a node with the default timeouts, like [`Node::open`].
     pub fn try_open(self, url: &str) -> Result<AnyNode, UrlError> {
         self.connect_to(&NodeUrl::parse(url)?)
     }
 
-    /// A [patient] node for the cluster that these servers belong to.
+    /// Creates a cluster node with [test timeouts](with_test_timeouts) from the given seed URLs.
     pub fn cluster(self, urls: impl IntoIterator<Item = impl AsRef<str>>) -> AnyNode {
         self.open(&cluster_url(urls))
     }
 
-    /// A [patient] node for the master that these sentinels name.
+    /// Creates a node with [test timeouts](with_test_timeouts) that discovers its master through
+    /// Sentinel.
     #[must_use]
     pub fn sentinel(self, deployment: &Sentinel) -> AnyNode {
         let urls = deployment.urls();
@@ -119,15 +123,15 @@ impl Adapter {
     }
 }
 
-/// The URL of the cluster that these servers belong to, with the login of the first.
+/// Builds a cluster URL from seed URLs, using the first one's credentials.
 pub fn cluster_url(urls: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let mut urls = urls.into_iter();
     let first = urls.next().unwrap().as_ref().replace("://", "-cluster://");
     format!("{first}?{}", node_parameters(urls))
 }
 
-/// The URL of the master that these sentinels monitor as `name`. It has the password of the first
-/// sentinel, and no login for the master.
+/// Builds a Sentinel URL for the master called `name`. It includes the first sentinel's password
+/// but no credentials for the master.
 pub fn sentinel_url(name: &str, sentinels: &[impl AsRef<str>]) -> String {
     let first = sentinels[0].as_ref();
     let password = match first.trim_start_matches("redis://:").split_once('@') {
@@ -144,7 +148,7 @@ fn node_parameters(urls: impl Iterator<Item = impl AsRef<str>>) -> String {
     parameters.collect::<Vec<_>>().join("&")
 }
 
-/// The host and port in a test server's URL.
+/// Extracts the host and port from a test server's URL.
 fn address(url: &str) -> &str {
     url.trim_end_matches("/0")
         .rsplit(['/', '@'])
@@ -152,30 +156,30 @@ fn address(url: &str) -> &str {
         .unwrap()
 }
 
-/// Gives a node timeouts that are long enough for a busy machine.
+/// Sets the node's connect and response timeouts to [`TEST_TIMEOUT`].
 pub fn with_test_timeouts<C: Connection>(node: Node<C>) -> Node<C> {
     node.connect_timeout(TEST_TIMEOUT)
         .response_timeout(TEST_TIMEOUT)
 }
 
-/// Chooses ring. rustls cannot choose a provider by itself in a build with all features.
+/// Installs ring as the crypto provider, since rustls can't pick one when all features are enabled.
 #[allow(deprecated, reason = "ring builds faster")]
 pub fn install_crypto_provider() {
-    // This fails if another test has installed it.
+    // Another test may have installed it already.
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
 /// Turns `async fn name(adapter: Adapter)` into the tests `name::redis_rs` and `name::fred`.
 ///
-/// | form | effect |
+/// | Form | Effect |
 /// |---|---|
-/// | `each_adapter!(name)` | runs on a runtime with one thread |
-/// | `each_adapter!(name, flavor = "multi_thread")` | passes the arguments to `tokio::test` |
-/// | `each_adapter!(#[ignore = "slow"] name)` | gives each test these attributes |
-/// | `each_adapter!(sync name)` | calls a function that is not async |
-/// | `each_adapter!(resp3 name)` | adds `name::exhaustive_redis_rs_resp3` and `name::exhaustive_fred_resp3` |
+/// | `each_adapter!(name)` | Runs on a single-threaded runtime |
+/// | `each_adapter!(name, flavor = "multi_thread")` | Passes the arguments to `tokio::test` |
+/// | `each_adapter!(#[ignore = "slow"] name)` | Applies the attributes to each test |
+/// | `each_adapter!(sync name)` | Calls a synchronous function |
+/// | `each_adapter!(resp3 name)` | Adds `name::exhaustive_redis_rs_resp3` and `name::exhaustive_fred_resp3` |
 ///
-/// The repeats with RESP3 are ignored by default. The forms can be combined: `sync resp3 name`.
+/// The RESP3 variants are ignored by default. Forms can be combined, as in `sync resp3 name`.
 #[macro_export]
 macro_rules! each_adapter {
     ($(#[$attribute:meta])* sync $($words:ident)+) => {

@@ -1,4 +1,4 @@
-//! A server of any store, for the tests that run on each of them: [`on_each_backend!`].
+//! A common interface to each backend's test server, for tests that use [`on_each_backend!`].
 //!
 //! [`on_each_backend!`]: crate::on_each_backend
 
@@ -21,7 +21,7 @@ use crate::{
     server::{Proxy, Server, ServerError},
 };
 
-/// A kind of store.
+/// The backend that a test runs against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackendKind {
     /// Redis, through the `redis` crate.
@@ -30,27 +30,27 @@ pub enum BackendKind {
     Postgres,
     /// MariaDB or MySQL.
     MySql,
-    /// The Leases of Kubernetes, through `kubectl proxy`.
+    /// Kubernetes Leases, through `kubectl proxy`.
     Kubernetes,
 }
 
 impl BackendKind {
-    /// Starts a server of this kind, for a test that never stops or kills it. Other tests may use other
-    /// stores on the same server.
+    /// Starts a server for a test that never suspends or kills it. The server may be shared with
+    /// other tests, each using its own store.
     ///
     /// # Panics
     ///
-    /// If it does not start.
+    /// Panics if the server fails to start.
     #[must_use]
     pub fn start(self) -> Backend {
         self.start_for(Use::Healthy)
     }
 
-    /// Starts a server that the test may stop and kill.
+    /// Starts a dedicated server that the test may suspend or kill.
     ///
     /// # Panics
     ///
-    /// If it does not start.
+    /// Panics if the server fails to start.
     #[must_use]
     pub fn start_for_faults(self) -> Backend {
         self.start_for(Use::Faults)
@@ -71,14 +71,15 @@ enum Use {
     Faults,
 }
 
-/// Turns `async fn name(kind: BackendKind)` into a test for each store: `name::redis`, `name::postgres` and
-/// so on. Those for Kubernetes are always ignored, and run with `scripts/kubernetes`.
+/// Turns `async fn name(kind: BackendKind)` into one test per backend: `name::redis`,
+/// `name::postgres` and so on. The Kubernetes tests are always marked as ignored; run them with
+/// `scripts/kubernetes`.
 ///
 /// ```ignore
-/// on_each_backend!(a_lock_is_granted);
-/// // For a function that is not async.
-/// on_each_backend!(#[ignore = "slow"] sync a_program_exits);
-/// // A comment gives the reason for each exception.
+/// on_each_backend!(lock_is_granted);
+/// // For a synchronous function.
+/// on_each_backend!(#[ignore = "slow"] sync process_exits);
+/// // Explain each exception in a comment.
 /// on_each_backend!(waiters_are_notified, except: mysql);
 /// ```
 #[macro_export]
@@ -91,7 +92,7 @@ macro_rules! on_each_backend {
     };
     (@module $form:tt $attributes:tt $name:ident [$($except:ident)*]) => {
         mod $name {
-            // A macro can compare words only by matching them.
+            // Macros can only compare identifiers by pattern matching.
             macro_rules! test_on {
                 $(($except $kind:ident $own_attributes:tt) => {};)*
                 ($test:ident $kind:ident $own_attributes:tt) => {
@@ -120,15 +121,15 @@ macro_rules! on_each_backend {
     };
 }
 
-/// What the shared tests need from the server of a store.
+/// The server operations that backend-independent tests rely on.
 pub trait BackendServer: Debug + Send {
-    /// Starts a server that keeps its data in a crash. If it has logins, that of the application
-    /// has the [`PASSWORD`].
+    /// Starts a server whose data survives a crash. If the backend uses passwords, the application
+    /// authenticates with [`PASSWORD`].
     fn start_for_application() -> Result<Self, ServerError>
     where
         Self: Sized;
 
-    /// The same for a test without faults of the server, which may share it with other tests.
+    /// Starts a server for a test that injects no server faults. It may be shared with other tests.
     fn start_healthy() -> Result<Self, ServerError>
     where
         Self: Sized,
@@ -136,53 +137,53 @@ pub trait BackendServer: Debug + Send {
         Self::start_for_application()
     }
 
-    /// The URL for the application.
+    /// Returns the URL that the application connects to.
     fn application_url(&self) -> String;
 
-    /// The port in that URL, on 127.0.0.1.
+    /// Returns the loopback port in the application's URL.
     fn port(&self) -> u16;
 
-    /// The number of open connections of clients.
+    /// Returns the number of open client connections.
     fn connections(&self) -> Result<usize, ServerError>;
 
-    /// Suspends the server. Its connections stay open, but it does not answer.
-    fn stop(&mut self);
+    /// Suspends the server, leaving its connections open but unresponsive.
+    fn suspend(&mut self);
 
-    /// Continues a suspended server.
+    /// Resumes a suspended server.
     fn resume(&mut self);
 
-    /// Kills the server as in a crash.
+    /// Kills the server to simulate a crash.
     fn kill(&mut self);
 
-    /// Starts the server again, on the same port.
+    /// Restarts the server on the same port.
     fn restart(&mut self) -> Result<(), ServerError>;
 
-    /// The deadlocks that the server has reported, if it has transactions that could have one.
+    /// Returns the number of deadlocks the server has reported, or 0 if the backend can't deadlock.
     fn deadlocks(&self) -> usize {
         0
     }
 
-    /// Adds an empty and independent store to this server, and returns its URL. The name consists of
-    /// lower-case letters and digits.
+    /// Adds an empty, independent store (a schema, table or namespace) and returns its URL. The
+    /// name may only contain lowercase letters and digits.
     fn add_store(&self, _name: &str) -> Result<String, ServerError> {
-        Err(ServerError::Unsupported("several stores"))
+        Err(ServerError::Unsupported("multiple stores"))
     }
 
-    /// Puts data of another program where the added store would keep this lock.
+    /// Writes another application's data where the given store would keep the lock.
     fn put_unrelated_data(&self, _store: &str, _lock: &str) -> Result<(), ServerError> {
-        Err(ServerError::Unsupported("other data among the locks"))
+        Err(ServerError::Unsupported("storing unrelated data"))
     }
 
-    /// Returns all that the server has in that place.
+    /// Reads back whatever is stored at the lock's location.
     fn read_unrelated_data(&self, _store: &str, _lock: &str) -> Result<String, ServerError> {
-        Err(ServerError::Unsupported("other data among the locks"))
+        Err(ServerError::Unsupported("storing unrelated data"))
     }
 }
 
-/// The password of the application. The search for secrets recognizes it.
+/// The application's password. It contains `secret` so that the leak checks can detect it.
 pub const PASSWORD: &str = "right-secret";
 
-/// The key under which a store of records keeps a lock with a short name.
+/// Returns the key that a record store uses for a lock. Only valid for short names.
 #[must_use]
 pub fn record_key(name: &str) -> String {
     let hash = format!("{:x}", Sha256::digest(name));
@@ -192,7 +193,8 @@ pub fn record_key(name: &str) -> String {
     parts.join("-").to_lowercase()
 }
 
-/// A running server of any kind, which several futures can control. Its methods panic if they fail.
+/// A running server for any backend, which concurrent futures can share. Its methods panic on
+/// failure.
 #[derive(Debug)]
 pub struct Backend(Mutex<Box<dyn BackendServer>>);
 
@@ -202,35 +204,39 @@ impl Backend {
             Use::Healthy => S::start_healthy(),
             Use::Faults => S::start_for_application(),
         };
-        Self(Mutex::new(Box::new(server.expect("the server starts"))))
+        Self(Mutex::new(Box::new(
+            server.expect("failed to start the server"),
+        )))
     }
 
-    /// The server, for what the methods below do not offer.
+    /// Returns the underlying server, for operations that have no wrapper here.
     pub fn server(&self) -> MutexGuard<'_, Box<dyn BackendServer>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The URL for the application.
+    /// Returns the URL that the application connects to.
     pub fn url(&self) -> String {
         self.server().application_url()
     }
 
-    /// Starts a proxy, whose own URL is this one with another port.
+    /// Starts a proxy in front of the server. The proxy's URL is `url` with the port replaced.
     pub fn proxy_for(&self, url: &str) -> Proxy {
         let port = self.server().port();
         let address = |port| format!("127.0.0.1:{port}");
         let url_at = |own| url.replace(&address(port), &address(own));
-        Proxy::in_front_of(port, url_at).expect("the proxy starts")
+        Proxy::in_front_of(port, url_at).expect("failed to start the proxy")
     }
 
     /// See [`BackendServer::connections`].
     pub fn connections(&self) -> usize {
-        self.server().connections().expect("the server answers")
+        self.server()
+            .connections()
+            .expect("failed to count connections")
     }
 
-    /// See [`BackendServer::stop`].
-    pub fn stop(&self) {
-        self.server().stop();
+    /// See [`BackendServer::suspend`].
+    pub fn suspend(&self) {
+        self.server().suspend();
     }
 
     /// See [`BackendServer::resume`].
@@ -245,6 +251,8 @@ impl Backend {
 
     /// See [`BackendServer::restart`].
     pub fn restart(&self) {
-        self.server().restart().expect("the server restarts");
+        self.server()
+            .restart()
+            .expect("failed to restart the server");
     }
 }

@@ -1,4 +1,4 @@
-//! A lock that is always held or reserved.
+//! A starvation check that keeps a lock permanently held or reserved.
 
 use std::{pin::pin, time::Duration};
 
@@ -6,14 +6,15 @@ use futures::future::{Either, select, try_join_all};
 use redlocks::{Error, Redlock};
 use tokio::time::{sleep, timeout};
 
-/// Whether `waiter` gets a lock within `limit`, while the `others` take turns with it.
+/// Returns `true` if `waiter` acquires a lock within `limit` while `others` continuously contend
+/// for it.
 pub async fn acquires_under_contention(
     waiter: &Redlock,
     others: &[Redlock],
     limit: Duration,
 ) -> Result<bool, Error> {
     let hold = Duration::from_millis(50);
-    let take_turns = async |other: &Redlock| -> Result<(), Error> {
+    let contend = async |other: &Redlock| -> Result<(), Error> {
         loop {
             other.lock("busy").run(async |_| sleep(hold).await).await?;
         }
@@ -24,7 +25,7 @@ pub async fn acquires_under_contention(
         }
         waiter.lock("busy").run(async |_| ()).await
     };
-    let others = try_join_all(others.iter().map(take_turns));
+    let others = try_join_all(others.iter().map(contend));
     match select(pin!(timeout(limit, wait)), pin!(others)).await {
         Either::Left((Ok(served), _)) => served.map(|()| true),
         Either::Left((Err(_), _)) => Ok(false),

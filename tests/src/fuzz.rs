@@ -1,8 +1,8 @@
-//! One function for each fuzz target. A panic is a finding.
+//! The fuzz targets, one function each. Any panic indicates a bug.
 //!
-//! `scripts/fuzz` calls them with random inputs, and the tests with those in `fuzz/inputs`.
+//! `scripts/fuzz` runs them on generated inputs, and the test suite replays `fuzz/inputs`.
 
-#![expect(clippy::unwrap_used, reason = "a panic is a finding")]
+#![expect(clippy::unwrap_used, reason = "fuzz targets report bugs by panicking")]
 
 mod server;
 
@@ -22,17 +22,17 @@ use redlock_core::{
 };
 use redlock_redis::{ClientError, Durability, ServerCache, ServerError, ServerUrl, Value};
 
-use self::server::{Answer, FakeNode, fake_node, with_request_id};
+use self::server::{FakeNode, Reply, fake_node, with_request_id};
 
 const SECOND: Duration = Duration::from_secs(1);
 const SECRET: &str = "0123456789abcdef0123456789abcdeffedcba98";
 
-/// The first byte selects a call. The rest are replies in RESP: the first for `INFO`, and then one
-/// for each other command.
+/// Fuzzes reply handling. The first byte selects a call, and the rest is a sequence of RESP
+/// replies: one for `INFO`, then one for each other command.
 ///
 /// Script replies get the correct request ID unless the first byte is uppercase.
 ///
-/// In an error, `@` stands for the token of the command.
+/// In an error reply, `@` is replaced with the command's token.
 pub fn replies(input: &[u8]) {
     let Some((call, bytes)) = input.split_first() else {
         return;
@@ -56,7 +56,7 @@ pub fn replies(input: &[u8]) {
             .arguments()
             .any(|argument| argument == SECRET.as_bytes());
         let reply = reply.ok_or_else(|| ClientError::closed("no more replies"))?;
-        let reply = answer(reply, if has_token { SECRET } else { "" })?;
+        let reply = convert_reply(reply, if has_token { SECRET } else { "" })?;
         Ok(if is_mismatched {
             reply
         } else {
@@ -71,30 +71,37 @@ pub fn replies(input: &[u8]) {
     run(async {
         let redlock = redlock(node.clone());
         match call.to_ascii_lowercase() {
-            b'a' => check_error(node.call(&request(acquire)).await),
+            b'a' => assert_safe_error(node.call(&request(acquire)).await),
             b'd' => {
                 let node = node.durable(Durability::persisted(1, SECOND)).unwrap();
-                check_error(node.call(&request(acquire)).await);
+                assert_safe_error(node.call(&request(acquire)).await);
             }
-            b'e' => check_error(node.call(&request(Operation::Extend { ttl })).await),
-            b'f' => check_error(redlock.lock("r").fenced().await),
-            b'g' => check_error(ServerCache::from_node(node).read("r").await),
-            b'i' => check_error(redlock.is_locked("r").await),
-            b'l' => redlock.list("").unwrap().map(check_error).collect().await,
-            b'm' => check_error(redlock.lock_all(["r", "s"]).await),
-            b'r' => check_error(
+            b'e' => assert_safe_error(node.call(&request(Operation::Extend { ttl })).await),
+            b'f' => assert_safe_error(redlock.lock("r").fenced().await),
+            b'g' => assert_safe_error(ServerCache::from_node(node).read("r").await),
+            b'i' => assert_safe_error(redlock.is_locked("r").await),
+            b'l' => {
+                redlock
+                    .list("")
+                    .unwrap()
+                    .map(assert_safe_error)
+                    .collect()
+                    .await
+            }
+            b'm' => assert_safe_error(redlock.lock_all(["r", "s"]).await),
+            b'r' => assert_safe_error(
                 node.call(&request(Operation::Release { notify: true }))
                     .await,
             ),
-            b'w' => check_error(redlock.lock("r").await),
-            b'x' => check_error(redlock.reset("r").await),
+            b'w' => assert_safe_error(redlock.lock("r").await),
+            b'x' => assert_safe_error(redlock.reset("r").await),
             _ => {}
         }
     });
 }
 
-/// Each line is a message to a waiter whose lock is never released. It must make at most one
-/// attempt for each, and time out.
+/// Fuzzes notifications. Each line is published to a waiter whose lock is never released. The
+/// waiter must make at most one attempt per message and eventually time out.
 pub fn notifications(input: &[u8]) {
     let lines = input.split(|byte| *byte == b'\n').map(<[u8]>::to_vec);
     let attempts = Arc::new(AtomicU32::new(0));
@@ -106,7 +113,8 @@ pub fn notifications(input: &[u8]) {
         }
         let holder = Value::Bytes(SECRET.into());
         let [none, remaining] = [0, 60_000].map(Value::Int);
-        // `inspect.lua` gets its digest, one key, a request ID and a queue. `acquire.lua` gets more.
+        // `inspect.lua` takes a digest, one key, a request ID and a queue. `acquire.lua` takes
+        // more.
         let result = if command.arguments().len() == 5 {
             vec![Value::Array(vec![none, holder, remaining])]
         } else {
@@ -126,12 +134,12 @@ pub fn notifications(input: &[u8]) {
     // Each notification may cause one attempt.
     assert!(
         attempts <= 220,
-        "{attempts} commands after 200 false notifications"
+        "{attempts} commands after 200 spurious notifications"
     );
 }
 
-/// The input is a URL, and then the password of a URL. Neither labels nor errors may show a
-/// password.
+/// Fuzzes URL parsing, using the input first as a whole URL and then as a password. Labels and
+/// errors must never reveal the password.
 pub fn urls(input: &[u8]) {
     let Ok(text) = str::from_utf8(input) else {
         return;
@@ -144,21 +152,21 @@ pub fn urls(input: &[u8]) {
         format!("redis://user:{SECRET}{text}{SECRET}@host"),
     ] {
         let url = ServerUrl::parse(&url);
-        check_text(&format!("{url:?}"));
-        check_error(url);
+        assert_safe_text(&format!("{url:?}"));
+        assert_safe_error(url);
     }
-    check_error(redlock_redis::NodeUrl::parse(text));
+    assert_safe_error(redlock_redis::NodeUrl::parse(text));
 }
 
-/// The input is a lease in JSON, for a node that grants everything. Its TTL and fencing token must
-/// have limits.
+/// Fuzzes JSON leases against a node that grants every request. An accepted lease's TTL and fencing
+/// token must be within bounds.
 pub fn leases(input: &[u8]) {
     let Ok(lease) = serde_json::from_slice::<Lease>(input) else {
         return;
     };
     let json = serde_json::to_string(&lease).unwrap();
     assert_eq!(serde_json::from_str::<Lease>(&json).unwrap(), lease);
-    // Counters follow the clock, which reaches this number in the year 2112.
+    // Fence counters track the clock, which won't reach this value until the year 2112.
     let is_usable =
         lease.loss_reason().is_none() && lease.fence().is_none_or(|it| it.get() < 1 << 52);
     run(async {
@@ -180,8 +188,8 @@ pub fn leases(input: &[u8]) {
     });
 }
 
-/// The input is the cursor of a caller, a line feed, and the cursor that the server always returns.
-/// The listing must end.
+/// Fuzzes listing cursors. The input is the caller's cursor, a newline, and a cursor that the
+/// server returns for every page. The listing must terminate.
 pub fn cursors(input: &[u8]) {
     let mut lines = input.splitn(2, |byte| *byte == b'\n').map(<[u8]>::to_vec);
     let mut cursor = lines
@@ -196,14 +204,14 @@ pub fn cursors(input: &[u8]) {
         for _ in 0..2 {
             match node.list("", cursor.as_ref()).await {
                 Ok(page) if page.next.is_some() => cursor = page.next,
-                end => return check_error(end),
+                end => return assert_safe_error(end),
             }
         }
-        panic!("the listing does not end");
+        panic!("the listing did not terminate");
     });
 }
 
-fn answer(reply: redis::Value, token: &str) -> Answer {
+fn convert_reply(reply: redis::Value, token: &str) -> Reply {
     Ok(match reply {
         redis::Value::Nil => Value::Nil,
         redis::Value::Okay => Value::ok(),
@@ -211,7 +219,7 @@ fn answer(reply: redis::Value, token: &str) -> Answer {
         redis::Value::BulkString(bytes) => Value::Bytes(bytes),
         redis::Value::Array(all) => Value::Array(
             all.into_iter()
-                .map(|it| answer(it, token))
+                .map(|it| convert_reply(it, token))
                 .collect::<Result<_, _>>()?,
         ),
         redis::Value::ServerError(error) => {
@@ -224,8 +232,8 @@ fn answer(reply: redis::Value, token: &str) -> Answer {
     })
 }
 
-/// The fuzzer learns the secret from comparisons. If it is part of the input, showing it is no
-/// leak.
+/// Returns `true` if the input contains part of the secret, which the fuzzer can learn by tracing
+/// comparisons. Echoing such an input isn't a leak.
 fn contains_secret(input: &[u8]) -> bool {
     SECRET
         .as_bytes()
@@ -233,19 +241,22 @@ fn contains_secret(input: &[u8]) -> bool {
         .any(|part| input.windows(8).any(|window| window == part))
 }
 
-fn check_error<T>(result: Result<T, impl Display>) {
+fn assert_safe_error<T>(result: Result<T, impl Display>) {
     if let Err(error) = result {
         let text = error.to_string();
-        assert!(text.chars().count() < 600, "too long: {text:?}");
-        check_text(&text);
+        assert!(
+            text.chars().count() < 600,
+            "error message is too long: {text:?}"
+        );
+        assert_safe_text(&text);
     }
 }
 
-fn check_text(text: &str) {
-    assert!(!text.contains(SECRET), "a secret: {text:?}");
+fn assert_safe_text(text: &str) {
+    assert!(!text.contains(SECRET), "secret leaked: {text:?}");
     assert!(
         !text.contains(char::is_control),
-        "a control character: {text:?}"
+        "unescaped control character: {text:?}"
     );
 }
 
@@ -257,13 +268,13 @@ fn redlock(node: FakeNode) -> Redlock {
         .unwrap()
 }
 
-/// Runs calls in virtual time. They must end within a minute.
+/// Runs `calls` in virtual time, panicking if they take longer than a minute.
 fn run(calls: impl Future<Output = ()>) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
         tokio::time::timeout(60 * SECOND, calls)
             .await
-            .expect("a call hangs")
+            .expect("a call hung")
     });
 }

@@ -1,4 +1,4 @@
-//! Records what clients do while they hold locks, and checks it: [`History`].
+//! Provides [`History`], which records client activity and checks it for safety violations.
 
 mod anomaly;
 mod check;
@@ -17,23 +17,23 @@ pub use self::{
 };
 use self::{check::check, record::Events};
 
-/// Records what clients do while they hold locks, so that a test can check it afterwards.
+/// A log of what clients did while holding locks, to be checked at the end of a test.
 ///
-/// It works for any lock and any nodes, including real servers. All clients must read the same
-/// clock. Threads of one process do; holds of other processes on the same machine can be added with
-/// [`add_hold`](Self::add_hold).
+/// It works with any lock and any nodes, including real servers, as long as all clients share a
+/// clock. Threads in one process always do. Use [`add_hold`](Self::add_hold) to import holds from
+/// other processes on the same machine.
 ///
-/// The check finds:
+/// The checker detects:
 ///
-/// * **overlaps**: two holds of one resource at the same time, each confirmed by its own guard;
-/// * **lost updates**: two clients that read the same value, and both wrote the next one;
-/// * **wrong fences**: fencing tokens that are not unique or do not grow, and writes that a
-///   protected resource should have rejected;
-/// * **orphans**: keys that still exist after all clients have finished.
+/// * **Overlaps**: two clients had valid guards for the same resource at the same time.
+/// * **Lost updates**: two clients read the same counter value and both incremented it.
+/// * **Fencing violations**: fencing tokens weren't unique and increasing, or a protected resource
+///   accepted a write it should have rejected.
+/// * **Orphans**: keys remained after all clients had finished.
 ///
-/// There are no false positives. The hold of a client that was killed ends when it was last known
-/// to be valid, and an update with an [unknown](Outcome::Unknown) outcome may or may not have
-/// happened.
+/// There are no false positives. A killed client's hold ends at the last time it was known to be
+/// valid, and an update with an [unknown](Outcome::Unknown) outcome isn't assumed to have succeeded
+/// or failed.
 ///
 /// ```
 /// use redlock_core::{Redlock, Resource};
@@ -50,7 +50,7 @@ use self::{check::check, record::Events};
 /// sim.block_on(async {
 ///     let guard = redlock.lock("orders").try_acquire().await.unwrap().unwrap();
 ///     let hold = history.begin("client 1", guard.resource(), || guard.is_valid()).unwrap();
-///     // Work, and from time to time:
+///     // Confirm the hold periodically while working.
 ///     hold.confirm(|| guard.is_valid());
 ///     guard.release().await;
 /// });
@@ -63,8 +63,7 @@ pub struct History {
     events: Arc<Mutex<Events>>,
 }
 
-/// A hold that is being recorded. After it is dropped, the history keeps the part that was
-/// confirmed.
+/// A handle to a hold in progress. Dropping it leaves the confirmed interval in the history.
 #[derive(Debug)]
 #[must_use = "without `confirm`, the hold is recorded as a single moment"]
 pub struct HoldRecord {
@@ -73,7 +72,7 @@ pub struct HoldRecord {
 }
 
 impl History {
-    /// An empty history. All clients must read this clock.
+    /// Creates an empty history. All clients must use `clock`.
     #[must_use]
     pub fn new(clock: Arc<dyn Runtime>) -> Self {
         Self {
@@ -82,18 +81,17 @@ impl History {
         }
     }
 
-    /// Records the start of a hold. Call this after a lock was acquired. `is_valid` returns whether
-    /// the guard is valid.
+    /// Records the start of a hold. Call this after acquiring the lock, with a closure that reports
+    /// whether the guard is valid.
     ///
-    /// Returns `None` if the guard is no longer valid. Then nothing is recorded.
+    /// Returns `None` without recording anything if the guard is no longer valid.
     pub fn begin(
         &self,
         client: impl Into<Arc<str>>,
         resource: &Resource,
         is_valid: impl FnOnce() -> bool,
     ) -> Option<HoldRecord> {
-        // The clock is read first: if the guard is still valid afterwards, it was also valid at
-        // this time.
+        // Read the clock first. If the guard is still valid afterward, it was valid at `now` too.
         let now = self.clock.now();
         if !is_valid() {
             return None;
@@ -105,7 +103,7 @@ impl History {
         })
     }
 
-    /// Adds a hold that was recorded elsewhere with the same clock. Returns the index of this hold.
+    /// Adds a hold that was recorded elsewhere with the same clock, and returns its index.
     pub fn add_hold(&self, hold: Hold) -> usize {
         let holds = &mut self.events().holds;
         holds.push(hold);
@@ -117,27 +115,26 @@ impl History {
         self.events().grants.push(grant);
     }
 
-    /// Records that a client with the lock of `resource` has read a counter and written the next
-    /// number.
+    /// Records a read-modify-write increment of a counter protected by the lock.
     pub fn update(&self, update: Update) {
         self.events().updates.push(update);
     }
 
-    /// Records a write to a resource that compares fencing tokens.
+    /// Records a write to a resource that checks fencing tokens.
     ///
-    /// Call this in the order in which the resource accepted or rejected the writes.
+    /// Writes must be recorded in the order the resource accepted or rejected them.
     pub fn write(&self, write: Write) {
         self.events().writes.push(write);
     }
 
-    /// Searches all nodes for keys of these resources. Call this after all clients have finished
-    /// and cleaned up.
+    /// Scans `nodes` for orphaned keys belonging to `resources`. Call this after all clients have
+    /// finished and cleaned up.
     ///
-    /// Nodes that do not answer are skipped.
+    /// Nodes that return an error are skipped.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the keys that were found so far are recorded.
+    /// If the future is dropped, any keys found so far stay recorded.
     pub async fn scan(&self, nodes: &[Arc<dyn LockNode>], resources: &[Resource]) {
         for node in nodes {
             for resource in resources {
@@ -155,47 +152,47 @@ impl History {
         check(&self.events())
     }
 
-    /// The number of recorded grants. Assert that there are some: the check of an empty history
-    /// proves nothing.
+    /// Returns the number of recorded grants. Tests should assert that it's nonzero, since an empty
+    /// history passes vacuously.
     #[must_use]
     pub fn grants(&self) -> usize {
         self.events().grants.len()
     }
 
-    /// The number of recorded holds. Assert that there are some: the check of an empty history
-    /// proves nothing.
+    /// Returns the number of recorded holds. Tests should assert that it's nonzero, since an empty
+    /// history passes vacuously.
     #[must_use]
     pub fn holds(&self) -> usize {
         self.events().holds.len()
     }
 
     fn events(&self) -> MutexGuard<'_, Events> {
-        // A panic cannot leave an event half written.
+        // Poisoning is harmless, since a panic can't leave an event half-written.
         self.events.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl HoldRecord {
-    /// Extends the recorded hold until now, if the guard is valid. Returns whether it is.
+    /// Extends the hold to the current time if the guard is valid, and returns whether it was.
     pub fn confirm(&self, is_valid: impl FnOnce() -> bool) -> bool {
         let now = self.history.clock.now();
         let valid = is_valid();
         if valid {
-            self.change(|hold| hold.to = hold.to.max(now));
+            self.modify(|hold| hold.to = hold.to.max(now));
         }
         valid
     }
 
-    /// Records the fencing token of this hold.
+    /// Records the hold's fencing token.
     #[must_use = "without `confirm`, the hold is recorded as a single moment"]
     pub fn fenced(self, fence: u64) -> Self {
-        self.change(|hold| hold.fence = Some(fence));
+        self.modify(|hold| hold.fence = Some(fence));
         self
     }
 
-    fn change(&self, change: impl FnOnce(&mut Hold)) {
+    fn modify(&self, modify: impl FnOnce(&mut Hold)) {
         // Holds are never removed, so the index stays valid.
-        change(&mut self.history.events().holds[self.index]);
+        modify(&mut self.history.events().holds[self.index]);
     }
 }
 

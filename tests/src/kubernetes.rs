@@ -1,7 +1,7 @@
-//! A real API server of Kubernetes for tests: [`Kubernetes`].
+//! Runs a real Kubernetes API server for tests. See [`Kubernetes`].
 //!
-//! The programs `etcd`, `kube-apiserver` and `kubectl` must be on the `PATH`. `scripts/kubernetes`
-//! installs them, and runs the tests that need them.
+//! `etcd`, `kube-apiserver` and `kubectl` must be on the `PATH`. `scripts/kubernetes` installs them
+//! and runs the tests that need them.
 
 mod admin;
 mod process;
@@ -24,10 +24,10 @@ use crate::server::{
     temp_dir::TempDir,
 };
 
-/// A namespace with the service account and the Role of the book, on an API server with its etcd.
+/// A namespace on a real API server, set up with the service account and Role from the book.
 ///
-/// A `kubectl proxy` logs in as that account, so that a URL can reach the server. All processes end
-/// with their last user, and their data is deleted.
+/// A `kubectl proxy` authenticates as that account, so clients only need a URL. The processes,
+/// including etcd, are killed and their data is deleted when the last handle to them is dropped.
 #[derive(Debug)]
 pub struct Kubernetes {
     proxy: Process,
@@ -45,15 +45,15 @@ struct Cluster {
     dir: TempDir,
 }
 
-/// Addresses and requests.
+/// Setup, addresses and requests.
 impl Kubernetes {
-    /// Starts a server that the test may stop and kill.
+    /// Starts a dedicated server that the test may suspend or kill.
     pub fn start() -> Result<Self, ServerError> {
         Self::on(Arc::new(Cluster::start()?))
     }
 
-    /// Shares a server with the other tests of this process, because its start takes seconds of
-    /// processor time.
+    /// Creates a namespace on a server shared by the tests in this process, since starting a server
+    /// costs seconds of CPU time.
     pub fn shared() -> Result<Self, ServerError> {
         static SHARED: Mutex<Weak<Cluster>> = Mutex::new(Weak::new());
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -71,65 +71,65 @@ impl Kubernetes {
         let namespace = format!("shop{}", COUNT.fetch_add(1, Ordering::Relaxed));
         cluster.admin.add_namespace(&namespace, &namespace)?;
         let token = cluster.admin.new_token(&namespace)?;
-        let folder = cluster.dir.path();
-        let account = folder.join(&namespace);
+        let dir_path = cluster.dir.path();
+        let account = dir_path.join(&namespace);
         fs::create_dir(&account)?;
-        fs::copy(folder.join("cert.pem"), account.join("ca.crt"))?;
+        fs::copy(dir_path.join("cert.pem"), account.join("ca.crt"))?;
         fs::write(account.join("token"), &token)?;
         Ok(Self {
-            proxy: Process::proxy(folder, cluster.api_server.port(), &token)?,
+            proxy: Process::proxy(dir_path, cluster.api_server.port(), &token)?,
             namespace,
             cluster,
         })
     }
 
-    /// The name of the namespace.
+    /// Returns the namespace's name.
     #[must_use]
     pub fn namespace(&self) -> &str {
         &self.namespace
     }
 
-    /// The URL of a namespace, through `kubectl proxy`.
+    /// Returns a URL that reaches `namespace` through `kubectl proxy`.
     #[must_use]
     pub fn url_for(&self, namespace: &str) -> String {
         url(namespace, self.port())
     }
 
-    /// The port of `kubectl proxy` on 127.0.0.1.
+    /// Returns the loopback port that `kubectl proxy` listens on.
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.proxy.port()
     }
 
-    /// Starts a proxy of the tests in front of `kubectl proxy`.
+    /// Starts a fault-injecting proxy in front of `kubectl proxy`.
     pub fn proxy(&self) -> Result<Proxy, ServerError> {
         Proxy::in_front_of(self.port(), |port| url(&self.namespace, port))
     }
 
-    /// The address of the API server itself, which needs TLS and a token.
+    /// Returns the API server's direct address, which requires TLS and a token.
     #[must_use]
     pub fn address(&self) -> String {
         format!("https://127.0.0.1:{}", self.cluster.api_server.port())
     }
 
-    /// The folder with the files `token` and `ca.crt`, as a pod has it.
+    /// Returns the directory containing `token` and `ca.crt`, as it would be mounted in a pod.
     #[must_use]
     pub fn account(&self) -> PathBuf {
         self.cluster.dir.path().join(&self.namespace)
     }
 
-    /// Sends requests as the administrator.
+    /// Returns a client with administrator privileges.
     #[must_use]
     pub fn admin(&self) -> &Admin {
         &self.cluster.admin
     }
 
-    /// Leaves only these verbs in the Role.
+    /// Restricts the Role to `verbs`.
     pub fn allow_only(&self, verbs: &[&str]) -> Result<(), ServerError> {
         self.admin().allow_only(&self.namespace, verbs)
     }
 
-    /// The number of open connections to `kubectl proxy`.
+    /// Returns the number of open connections to `kubectl proxy`.
     pub fn connections(&self) -> Result<usize, ServerError> {
         let local_address = format!("0100007F:{:04X}", self.port());
         let is_open = |socket: &&str| {
@@ -141,60 +141,60 @@ impl Kubernetes {
     }
 }
 
-/// Failures. These methods panic on a [shared](Self::shared) server.
+/// Fault injection. These methods panic on a [shared](Self::shared) server.
 impl Kubernetes {
-    /// Suspends the API server (SIGSTOP). Connections stay open, but it does not answer.
-    pub fn stop(&mut self) {
-        self.own_cluster().api_server.stop();
+    /// Suspends the API server (SIGSTOP), leaving its connections open but unresponsive.
+    pub fn suspend(&mut self) {
+        self.dedicated_cluster().api_server.suspend();
     }
 
-    /// Suspends etcd, so that the API server accepts requests but cannot answer them.
-    pub fn stop_etcd(&mut self) {
-        self.own_cluster().etcd.stop();
+    /// Suspends etcd, so that the API server accepts requests but can't complete them.
+    pub fn suspend_etcd(&mut self) {
+        self.dedicated_cluster().etcd.suspend();
     }
 
-    /// Continues what was suspended (SIGCONT).
+    /// Resumes etcd and the API server (SIGCONT).
     pub fn resume(&mut self) {
-        self.own_cluster().etcd.resume();
-        self.own_cluster().api_server.resume();
+        self.dedicated_cluster().etcd.resume();
+        self.dedicated_cluster().api_server.resume();
     }
 
     /// Kills the API server and `kubectl proxy` (SIGKILL). etcd keeps the data.
     pub fn kill(&mut self) {
         self.proxy.kill();
-        self.own_cluster().api_server.kill();
+        self.dedicated_cluster().api_server.kill();
     }
 
-    /// Starts both again. Clients can reach the API server before it is ready, as in a cluster that has
-    /// only one.
+    /// Restarts the API server and `kubectl proxy`. Clients can reach the server before it's ready,
+    /// as they can in a cluster with a single API server.
     pub fn restart(&mut self) -> Result<(), ServerError> {
         self.proxy.restart()?;
         let Cluster {
             api_server, admin, ..
-        } = self.own_cluster();
+        } = self.dedicated_cluster();
         api_server.restart()?;
         api_server.wait_until(|| admin.is_ready())
     }
 
-    fn own_cluster(&mut self) -> &mut Cluster {
-        Arc::get_mut(&mut self.cluster).expect("a shared server must not fail")
+    fn dedicated_cluster(&mut self) -> &mut Cluster {
+        Arc::get_mut(&mut self.cluster).expect("cannot inject faults into a shared server")
     }
 }
 
 impl Cluster {
     fn start() -> Result<Self, ServerError> {
-        // Several starts at once would leave no processor for the tests that are running.
+        // Start one server at a time to avoid starving the running tests of CPU.
         static STARTING: Mutex<()> = Mutex::new(());
         let _starting = STARTING.lock().unwrap_or_else(PoisonError::into_inner);
 
         let dir = TempDir::new()?;
-        let folder = dir.path();
-        Certificate::create(folder)?;
-        fs::write(folder.join("users.csv"), "admin,admin,1,system:masters\n")?;
+        let dir_path = dir.path();
+        Certificate::create(dir_path)?;
+        fs::write(dir_path.join("users.csv"), "admin,admin,1,system:masters\n")?;
         let peer_port = port::free().ok_or_else(port::none_free)?;
-        let etcd = Process::etcd(folder, peer_port.number)?;
-        let mut api_server = Process::api_server(folder, etcd.port())?;
-        let admin_proxy = Process::proxy(folder, api_server.port(), "admin")?;
+        let etcd = Process::etcd(dir_path, peer_port.number)?;
+        let mut api_server = Process::api_server(dir_path, etcd.port())?;
+        let admin_proxy = Process::proxy(dir_path, api_server.port(), "admin")?;
         let admin = Admin::at(admin_proxy.port());
         api_server.wait_until(|| admin.is_ready())?;
         Ok(Self {

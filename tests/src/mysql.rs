@@ -1,4 +1,4 @@
-//! A real server for tests, MariaDB or MySQL: [`MySql`].
+//! Runs a real MariaDB or MySQL server for tests. See [`MySql`].
 //!
 //! ```no_run
 //! use redlocks_tests::mysql::MySql;
@@ -11,17 +11,17 @@
 //! # Ok::<(), redlocks_tests::server::ServerError>(())
 //! ```
 //!
-//! The program is `mariadbd` or `mysqld`, on the `PATH` or in `/usr/sbin`. The environment variable
-//! `REDLOCKS_MYSQL` can give the path of another one. If there is none, tests fail. They are never
-//! skipped.
+//! The harness looks for `mariadbd` or `mysqld` on the `PATH` and in `/usr/sbin`. Set
+//! `REDLOCKS_MYSQL` to the path of a binary to override this. If none is found, tests fail rather
+//! than being skipped.
 
 mod program;
 mod server;
 
 pub use self::server::{MySql, MySqlOptions};
 
-/// The key of a lock's record, as an SQL string.
+/// Returns a lock's record key as an SQL string literal.
 #[must_use]
-pub fn key_of(name: &str) -> String {
+pub fn key_literal(name: &str) -> String {
     format!("'{}'", crate::backend::record_key(name))
 }

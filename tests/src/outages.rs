@@ -6,15 +6,15 @@
 //!     Ok(Arc::new(MyNode::open(&url)?))
 //! }
 //!
-//! // One test for each outage. The node may have one connection.
+//! // Generates one test per outage. The node may keep one connection open.
 //! redlocks_tests::outage_tests!(connect);
 //! ```
 //!
-//! Each test checks that
+//! Each test verifies that:
 //!
-//! * no request is executed twice, and none is executed if the node reported that it was not;
-//! * the node [votes again](OutageReport::returned) after the outage;
-//! * no key, no connection and no task is left at the end.
+//! * no request is executed twice, or executed after the node reported that it wasn't;
+//! * the node [recovers](OutageReport::recovery_time) after the outage;
+//! * no keys, connections or tasks are leaked.
 
 mod harness;
 #[cfg(feature = "full")]
@@ -29,11 +29,11 @@ use std::{error::Error, fmt, future::Future, sync::Arc, time::Duration};
 
 use redlock_core::LockNode;
 
-use self::harness::{Harness, Watched};
+use self::harness::{Harness, InstrumentedServer};
 #[cfg(feature = "full")]
 use crate::backend::BackendKind;
 
-/// A failure of a server, or of the connection to it.
+/// A server or network failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outage {
@@ -41,36 +41,36 @@ pub enum Outage {
     AbsentAtStart,
     /// The server is killed and restarted. Redis loses its data.
     Killed,
-    /// The server is suspended. Later it continues with the requests that it has received.
+    /// The server is suspended, then resumes and processes the requests it has received.
     Hung,
     /// New connections are refused, and existing ones are closed.
     Refused,
     /// The connection is closed in the middle of a reply.
-    CutInReply,
+    CutMidReply,
     /// Requests are executed, but their replies are lost. Then the connection is closed.
     LostReplies,
     /// Requests are lost, even on new connections.
     LostRequests,
-    /// A request arrives after the node has given up its connection.
+    /// A request arrives after the node has abandoned its connection.
     LateRequest,
-    /// The password is wrong, and corrected later.
+    /// Authentication fails until the password is corrected.
     WrongPassword,
-    /// The server is a replica, and promoted later.
+    /// The server is a replica that is later promoted.
     Replica,
-    /// The server becomes a replica, and its address leads to the new master.
+    /// The server is demoted to a replica, and its address now points to the new master.
     Failover,
-    /// The server is so far away that connecting takes longer than the default node timeout.
-    Distant,
+    /// A new client connects over a high-latency link.
+    HighLatency,
     /// The connection is closed while idle. The next request must still succeed.
     ClosedWhileIdle,
     /// The existing connection stops delivering requests, but new connections work.
     DeadConnection,
-    /// The same, for a client that only reads, and that drops its calls before the node's own
-    /// timeout.
+    /// Like `DeadConnection`, but the client only reads and cancels each call before the node's own
+    /// timeout fires.
     DeadConnectionWhileReading,
     /// Redis rejects subscriptions for a while.
     RejectedSubscriptions,
-    /// Redis rejects all commands but those that a lock needs.
+    /// Redis rejects the commands that aren't essential for locking.
     RejectedQueries,
 }
 
@@ -81,14 +81,14 @@ impl Outage {
         Self::Killed,
         Self::Hung,
         Self::Refused,
-        Self::CutInReply,
+        Self::CutMidReply,
         Self::LostReplies,
         Self::LostRequests,
         Self::LateRequest,
         Self::WrongPassword,
         Self::Replica,
         Self::Failover,
-        Self::Distant,
+        Self::HighLatency,
         Self::ClosedWhileIdle,
         Self::DeadConnection,
         Self::DeadConnectionWhileReading,
@@ -113,11 +113,11 @@ enum Route {
 pub struct OutageReport {
     /// The outage.
     pub outage: Outage,
-    /// The time from the end of the outage to the node's next vote.
-    pub returned: Duration,
+    /// The time from the end of the outage until the node next granted a lock.
+    pub recovery_time: Duration,
     /// The number of open connections after recovery.
     pub connections: usize,
-    /// The number of requests that were executed without an answer.
+    /// The number of requests that were executed but got no response.
     pub unknown: u32,
 }
 
@@ -125,55 +125,55 @@ impl fmt::Display for OutageReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             outage,
-            returned,
+            recovery_time,
             connections,
             unknown,
         } = self;
         write!(
             f,
-            "{outage:?}: votes again after {} ms; {connections} connections; {unknown} requests \
-             executed without an answer",
-            returned.as_millis()
+            "{outage:?}: recovered after {} ms; {connections} connections; {unknown} requests \
+             executed without a response",
+            recovery_time.as_millis()
         )
     }
 }
 
-/// Why a test has failed, or could not start.
-pub type Failed = Box<dyn Error + Send + Sync>;
+/// The reason a test failed or couldn't start.
+pub type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Tests a node for Redis in one outage.
+/// Tests a Redis node against one outage.
 ///
-/// `connect` creates the node for the server with this URL, which may be unreachable. The node may
-/// keep one connection open.
+/// `connect` creates the node from a server URL, which may be unreachable at the time. The node is
+/// allowed to keep one connection open.
 ///
-/// Nothing else should use the tokio runtime of the caller, because its tasks are counted. The
-/// calling thread blocks while a server starts.
+/// The test counts the tasks on the caller's Tokio runtime, so nothing else should use that
+/// runtime. Starting a server blocks the calling thread.
 ///
 /// # Errors
 ///
-/// Returns a description of what the node did wrong, or of why the server could not start.
+/// Returns an error if the node misbehaves or the server fails to start.
 ///
 /// # Cancel safety
 ///
-/// If the future is dropped, the server and the proxy stop.
-pub async fn run<C, F>(outage: Outage, connect: C) -> Result<OutageReport, Failed>
+/// Dropping the future shuts down the server and the proxy.
+pub async fn run<C, F>(outage: Outage, connect: C) -> Result<OutageReport, BoxError>
 where
     C: Fn(String) -> F,
-    F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
+    F: Future<Output = Result<Arc<dyn LockNode>, BoxError>>,
 {
     run_with(on_redis::prepare(outage)?, 1, connect).await
 }
 
-/// As [`run`], for the default node of any store.
+/// Like [`run`], but for any backend's default node.
 #[cfg(feature = "full")]
 pub async fn run_on<C, F>(
     kind: BackendKind,
     outage: Outage,
     connect: C,
-) -> Result<OutageReport, Failed>
+) -> Result<OutageReport, BoxError>
 where
     C: Fn(String) -> F,
-    F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
+    F: Future<Output = Result<Arc<dyn LockNode>, BoxError>>,
 {
     match kind {
         BackendKind::Redis => run(outage, connect).await,
@@ -185,51 +185,51 @@ where
     }
 }
 
-/// As [`run`], for a node that reaches PostgreSQL through PgBouncer.
-pub async fn run_on_pgbouncer<C, F>(outage: Outage, connect: C) -> Result<OutageReport, Failed>
+/// Like [`run`], but for a node that connects to PostgreSQL through PgBouncer.
+pub async fn run_on_pgbouncer<C, F>(outage: Outage, connect: C) -> Result<OutageReport, BoxError>
 where
     C: Fn(String) -> F,
-    F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
+    F: Future<Output = Result<Arc<dyn LockNode>, BoxError>>,
 {
     let harness = on_postgres::prepare(outage, Route::ThroughPgBouncer)?;
     run_with(harness, 1, connect).await
 }
 
 async fn run_with<C, F>(
-    mut harness: Harness<impl Watched>,
+    mut harness: Harness<impl InstrumentedServer>,
     connections: usize,
     connect: C,
-) -> Result<OutageReport, Failed>
+) -> Result<OutageReport, BoxError>
 where
     C: Fn(String) -> F,
-    F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
+    F: Future<Output = Result<Arc<dyn LockNode>, BoxError>>,
 {
     let outage = harness.outage;
     let tasks = harness::tasks();
-    if outage == Outage::Distant {
-        scenarios::first_locks_on_a_distant_server(&harness, &connect).await?;
+    if outage == Outage::HighLatency {
+        scenarios::first_lock_with_high_latency(&harness, &connect).await?;
     }
     let node = connect(harness.url.clone()).await?;
     scenarios::run(outage, &mut harness, &node).await?;
     let report = harness.report(connections).await?;
     drop(node);
-    harness.expect_nothing_left(tasks).await?;
+    harness.check_no_leaks(tasks).await?;
     Ok(report)
 }
 
 /// Creates a test for each [`Outage`]: `outage_tests!(connect)`.
 ///
-/// `connect` is passed to [`run`](crate::outages::run). Your crate needs `tokio` with the
-/// feature `macros`.
+/// `connect` is passed to [`run`](crate::outages::run). The calling crate must enable Tokio's
+/// `macros` feature.
 #[macro_export]
 macro_rules! outage_tests {
     ($connect:expr) => {
         $crate::outage_tests! { @each $connect;
             absent_at_start AbsentAtStart, killed Killed, hung Hung, refused Refused,
-            cut_in_the_middle_of_a_reply CutInReply, lost_replies LostReplies,
-            lost_requests LostRequests, a_request_that_arrives_late LateRequest,
-            a_wrong_password_made_right WrongPassword, a_replica_promoted Replica, failover Failover,
-            distant Distant, closed_while_idle ClosedWhileIdle, dead_connection DeadConnection,
+            disconnect_mid_reply CutMidReply, lost_replies LostReplies,
+            lost_requests LostRequests, late_request LateRequest,
+            wrong_password_corrected WrongPassword, replica_promoted Replica, failover Failover,
+            high_latency HighLatency, closed_while_idle ClosedWhileIdle, dead_connection DeadConnection,
             dead_connection_while_reading DeadConnectionWhileReading,
             rejected_subscriptions RejectedSubscriptions, rejected_queries RejectedQueries
         }
@@ -247,7 +247,7 @@ macro_rules! outage_tests {
         )*
 
         #[test]
-        fn every_outage_has_its_test() {
+        fn every_outage_has_a_test() {
             let tested = [$($crate::outages::Outage::$outage),*];
             assert_eq!(tested, $crate::outages::Outage::ALL);
         }

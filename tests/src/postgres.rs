@@ -1,4 +1,4 @@
-//! Real servers for tests: [`Postgres`] and [`PgBouncer`].
+//! Runs real [`Postgres`] and [`PgBouncer`] servers for tests.
 //!
 //! ```no_run
 //! use redlocks_tests::postgres::Postgres;
@@ -11,8 +11,8 @@
 //! # Ok::<(), redlocks_tests::server::ServerError>(())
 //! ```
 //!
-//! The programs are searched on the `PATH`, and where Debian installs them. If they are missing,
-//! tests fail. They are never skipped.
+//! The harness looks for the binaries on the `PATH` and in Debian's install locations. If they're
+//! missing, tests fail rather than being skipped.
 
 mod pgbouncer;
 mod programs;
@@ -24,14 +24,14 @@ pub use self::{
     server::{Postgres, PostgresOptions},
 };
 
-/// The URL of the database `postgres`. `login` is a role, or a role and a password with a colon.
-pub(crate) fn url(login: &str, port: u16) -> String {
-    format!("postgres://{login}@127.0.0.1:{port}/postgres")
+/// Builds a URL for the `postgres` database. `credentials` is `role` or `role:password`.
+pub(crate) fn url(credentials: &str, port: u16) -> String {
+    format!("postgres://{credentials}@127.0.0.1:{port}/postgres")
 }
 
-/// The role of the administrator. It and its members need no password.
+/// The administrator role. Neither it nor its members need a password.
 pub const ADMIN: &str = "postgres";
 
-/// The role of the tests that run on each store. It logs in without SCRAM, which takes a client
-/// hundreds of milliseconds in an unoptimised build.
+/// The role used by backend-independent tests. It authenticates without SCRAM, which costs the
+/// client hundreds of milliseconds in a debug build.
 pub(crate) const APPLICATION: &str = "application";

@@ -1,7 +1,8 @@
-//! Searches errors, events, logs and `Debug` output for passwords and tokens: [`Transcript`].
+//! Detects passwords and tokens leaked through errors, events, logs or `Debug` output. See
+//! [`Transcript`].
 //!
-//! Tokens are recognized by their form. Passwords are recognized by the word `secret`, so each
-//! password in a test must contain it.
+//! Tokens are recognized by their format and passwords by the word `secret`, which every test
+//! password must therefore contain.
 
 use std::{
     error::Error,
@@ -13,14 +14,15 @@ use std::{
 use redlocks::observe::{Event, NodeFailed, NodeRecovered, Observer, Warning};
 use tracing::{Level, subscriber::DefaultGuard};
 
-/// Collects all texts that a program could print. Clones share the texts.
+/// Collects everything that an application could print. Clones share the same buffer.
 ///
-/// As an [`Observer`], it records every event. A test ends with [`check`](Self::check).
+/// When used as an [`Observer`], it records every event. Call
+/// [`assert_no_secrets`](Self::assert_no_secrets) at the end of the test.
 #[derive(Clone, Default)]
 pub struct Transcript(Arc<Mutex<Vec<String>>>);
 
 impl Transcript {
-    /// Records the log of this thread, at all levels, until the guard is dropped.
+    /// Records this thread's log output at every level until the guard is dropped.
     #[must_use]
     pub fn record_log(&self) -> DefaultGuard {
         let transcript = self.clone();
@@ -30,7 +32,7 @@ impl Transcript {
         tracing::subscriber::set_default(subscriber.finish())
     }
 
-    /// Records the `Debug` output of a value, in both of its forms.
+    /// Records a value's compact and pretty-printed `Debug` output.
     pub fn debug(&self, value: &(impl Debug + ?Sized)) {
         self.push(format!("{value:?}"));
         self.push(format!("{value:#?}"));
@@ -49,7 +51,7 @@ impl Transcript {
         }
     }
 
-    /// Records the value, or the error together with the answer of each node.
+    /// Records the value, or the error along with each node's response.
     pub fn result(&self, result: &Result<impl Debug, redlocks::Error>) {
         match result {
             Ok(value) => self.debug(value),
@@ -60,21 +62,21 @@ impl Transcript {
         }
     }
 
-    /// Searches the texts for secrets, and removes them from the transcript.
+    /// Asserts that the recorded output contains no secrets, then clears it.
     ///
     /// # Panics
     ///
-    /// If a text contains a secret, or if one of the `expected` phrases is in no text. The phrases
-    /// show that the test has provoked what it meant to search.
+    /// Panics if a secret is found or an `expected` phrase is missing. The phrases prove that the
+    /// test actually produced the output it meant to search.
     #[track_caller]
-    pub fn check(&self, expected: &[&str]) {
+    pub fn assert_no_secrets(&self, expected: &[&str]) {
         let texts = std::mem::take(&mut *self.texts());
         for text in &texts {
-            assert!(!contains_secret(text), "a secret is shown: {text}");
+            assert!(!contains_secret(text), "secret leaked: {text}");
         }
         for phrase in expected {
             let is_found = texts.iter().any(|text| text.contains(phrase));
-            assert!(is_found, "no text contains {phrase:?}: {texts:#?}");
+            assert!(is_found, "output does not contain {phrase:?}: {texts:#?}");
         }
     }
 
@@ -87,14 +89,14 @@ impl Transcript {
     }
 }
 
-/// Omits the texts, because the output of an observer's owner is recorded too.
+/// Omits the contents, since the `Debug` output of whatever owns this observer is recorded too.
 impl Debug for Transcript {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Transcript")
     }
 }
 
-/// The subscriber writes each line of the log with one call.
+/// Records one entry per write, which is how the subscriber emits each log line.
 impl io::Write for Transcript {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.push(String::from_utf8_lossy(line).into_owned());
@@ -106,7 +108,7 @@ impl io::Write for Transcript {
     }
 }
 
-/// The events are searched later, because the library catches the panics of observers.
+/// Records events to be searched later, since the library catches panics in observers.
 #[deny(clippy::missing_trait_methods)]
 impl Observer for Transcript {
     fn event(&self, event: &Event<'_>) {
@@ -127,21 +129,25 @@ impl Observer for Transcript {
     }
 }
 
-/// Whether a text contains a password or a token, either readable or as a list of bytes.
+/// Returns `true` if `text` contains a password or token, in plain text or as a byte list.
 fn contains_secret(text: &str) -> bool {
-    let mut readings = iter::once(text.to_owned()).chain(byte_lists(text));
-    readings.any(|text| text.contains("secret") || contains_token(&text))
+    let mut decodings = iter::once(text.to_owned()).chain(byte_lists(text));
+    decodings.any(|text| text.contains("secret") || contains_token(&text))
 }
 
-/// Whether a text contains a number of 40 hexadecimal digits that is not the digest of a script.
+/// Returns `true` if `text` contains a 40-digit hex string that isn't a script digest.
 fn contains_token(text: &str) -> bool {
-    /// In the errors of servers, a digest follows one of these texts.
-    const BEFORE_DIGEST: [&str; 3] = ["EVALSHA ", "script: ", "f_"];
+    /// The prefixes that introduce a digest in server errors.
+    const DIGEST_PREFIXES: [&str; 3] = ["EVALSHA ", "script: ", "f_"];
 
     let is_separator = |byte: &u8| !matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     let mut start = 0;
     for digits in text.as_bytes().split(is_separator) {
-        if digits.len() == 40 && !BEFORE_DIGEST.iter().any(|end| text[..start].ends_with(end)) {
+        if digits.len() == 40
+            && !DIGEST_PREFIXES
+                .iter()
+                .any(|end| text[..start].ends_with(end))
+        {
             return true;
         }
         start += digits.len() + 1;
@@ -149,7 +155,7 @@ fn contains_token(text: &str) -> bool {
     false
 }
 
-/// Decodes each list of bytes in a text, such as `[49, 97]`.
+/// Decodes every byte list in `text`, such as `[49, 97]`.
 fn byte_lists(text: &str) -> impl Iterator<Item = String> {
     text.split('[').map(|list| {
         let bytes = list.split([',', ']']);
@@ -168,7 +174,7 @@ mod tests {
 
     use super::*;
 
-    /// A token as the library generates it.
+    /// Returns a real token generated by the library.
     async fn token() -> String {
         let builder = Redlock::builder().node(MemoryNode::named("a"));
         let guard = builder.build().unwrap().lock("r").await.unwrap();
@@ -202,8 +208,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic = "a secret is shown"]
-    fn a_leak_in_the_source_of_an_error_fails_the_check() {
+    #[should_panic = "secret leaked"]
+    fn leak_in_error_source_is_detected() {
         #[derive(thiserror::Error)]
         #[error("the request failed")]
         struct Outer(#[source] NodeError);
@@ -217,33 +223,33 @@ mod tests {
         let source = NodeError::new("a", FailureKind::Other).with_source("AUTH secret");
         let transcript = Transcript::default();
         transcript.error(&Outer(source));
-        transcript.check(&[]);
+        transcript.assert_no_secrets(&[]);
     }
 
     #[tokio::test(start_paused = true)]
-    #[should_panic = "a secret is shown"]
-    async fn a_leak_in_an_event_fails_the_check() {
+    #[should_panic = "secret leaked"]
+    async fn leak_in_event_is_detected() {
         let transcript = Transcript::default();
         let builder = Redlock::builder().node(MemoryNode::named("a"));
         let redlock = builder.observer(transcript.clone()).build().unwrap();
         let _guard = redlock.lock("secret").await.unwrap();
-        transcript.check(&[]);
+        transcript.assert_no_secrets(&[]);
     }
 
     #[test]
-    #[should_panic = "a secret is shown"]
-    fn a_leak_in_the_log_fails_the_check() {
+    #[should_panic = "secret leaked"]
+    fn leak_in_log_is_detected() {
         let transcript = Transcript::default();
         let _log = transcript.record_log();
         tracing::trace!(password = "secret");
-        transcript.check(&[]);
+        transcript.assert_no_secrets(&[]);
     }
 
     #[test]
-    #[should_panic = "no text contains"]
-    fn a_missing_phrase_fails_the_check() {
+    #[should_panic = "output does not contain"]
+    fn missing_expected_phrase_is_detected() {
         let transcript = Transcript::default();
         transcript.debug("granted");
-        transcript.check(&["granted", "refused"]);
+        transcript.assert_no_secrets(&["granted", "refused"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Real servers for tests: [`Server`], [`Servers`], [`Sentinel`] and [`Cluster`].
+//! Runs real Redis servers for tests. See [`Server`], [`Servers`], [`Sentinel`] and [`Cluster`].
 //!
 //! ```no_run
 //! use redlocks_tests::server::Server;
@@ -11,10 +11,10 @@
 //! # Ok::<(), redlocks_tests::server::ServerError>(())
 //! ```
 //!
-//! The program is `redis-server` on the `PATH`, unless the environment variable `REDLOCKS_SERVER`
-//! names another one. If there is none, tests fail. They are never skipped.
+//! The harness runs `redis-server` from the `PATH`, or the binary named by `REDLOCKS_SERVER`. If
+//! it's missing, tests fail rather than being skipped.
 //!
-//! A [`Proxy`] simulates failures of the network, and a [`FakeServer`] gives wrong answers.
+//! Use a [`Proxy`] to inject network faults and a [`FakeServer`] to inject bad replies.
 
 pub(crate) mod certificate;
 mod cluster;

@@ -1,14 +1,14 @@
-//! Settings and waits with which no test fails because the machine is busy.
+//! Generous timeouts, so that tests pass on a loaded machine.
 
 use std::time::{Duration, Instant};
 
 use redlocks::{Redlock, RedlockBuilder};
 
-/// A millisecond.
+/// One millisecond.
 pub const MS: Duration = Duration::from_millis(1);
-/// The time limit for a test that hangs.
+/// How long to wait before concluding that a test has hung.
 pub const LONG: Duration = Duration::from_secs(60);
-/// No lock with this TTL expires during a test.
+/// A TTL long enough that no lock expires during a test.
 pub const HOUR: Duration = Duration::from_secs(3_600);
 /// The round-trip time at which a waiter has a full second to claim a lock reserved for it.
 ///
@@ -16,21 +16,24 @@ pub const HOUR: Duration = Duration::from_secs(3_600);
 /// miss its turn.
 pub const LONG_ROUND_TRIP: Duration = Duration::from_millis(125);
 
-/// A builder with a long TTL and long timeouts.
+/// Returns a builder with a long TTL and long timeouts.
 pub fn builder() -> RedlockBuilder {
     let builder = Redlock::builder().ttl(HOUR);
     builder.node_timeout(LONG).timeout(LONG)
 }
 
-/// Waits for a condition.
+/// Polls `condition` until it returns `true`.
 ///
 /// # Panics
 ///
-/// After [`LONG`].
+/// Panics if that takes longer than [`LONG`].
 pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < LONG, "not within {LONG:?}: {description}");
+        assert!(
+            start.elapsed() < LONG,
+            "timed out after {LONG:?}: {description}"
+        );
         tokio::time::sleep(10 * MS).await;
     }
 }

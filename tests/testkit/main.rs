@@ -1,5 +1,5 @@
-//! The tools for tests must work, and must detect what they are meant to detect.
+//! Tests for `redlock-testkit`: its checks must accept correct nodes and catch defective ones.
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod conformance;

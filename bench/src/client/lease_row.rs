@@ -1,4 +1,5 @@
-//! A lease in a row of PostgreSQL or MySQL, with two plain statements and a connection for each task.
+//! A hand-written lock that stores its lease in a PostgreSQL or MySQL row. It uses one statement to
+//! lock, another to unlock, and a connection per task.
 
 use std::sync::{Arc, Mutex};
 
@@ -20,10 +21,10 @@ pub(super) async fn connect<S: Session>(urls: &[String]) -> Result<Box<dyn LockC
     Ok(Box::new(Pool(Arc::new(Mutex::new(sessions)))))
 }
 
-/// A connection to a database. `acquire` and `release` return how many rows they have changed.
+/// A database connection. `acquire` and `release` return the number of affected rows.
 #[async_trait]
 pub(super) trait Session: Send + Sized + 'static {
-    /// Connects, and creates the table if it is missing.
+    /// Connects and creates the table if it doesn't exist.
     async fn open(url: &str) -> Result<Self, Failure>;
     async fn acquire(&mut self, resource: &str) -> Result<u64, Failure>;
     async fn release(&mut self, resource: &str) -> Result<u64, Failure>;
@@ -73,8 +74,9 @@ impl Session for MySqlSession {
         Ok(Self(connection))
     }
 
-    /// Only the first acquire of a resource needs the second statement. With `ON DUPLICATE KEY
-    /// UPDATE`, the driver would report one row both for a new lease and for a held one.
+    /// Updates the row, falling back to an insert the first time a resource is locked. An upsert
+    /// (`ON DUPLICATE KEY UPDATE`) won't do, because the driver reports one affected row whether
+    /// the lease is new or already held.
     async fn acquire(&mut self, resource: &str) -> Result<u64, Failure> {
         let update = "UPDATE leases SET expires = UTC_TIMESTAMP(6) + INTERVAL 10 SECOND \
             WHERE name = ? AND expires < UTC_TIMESTAMP(6)";
@@ -103,10 +105,10 @@ struct Pool<S>(Arc<Mutex<Vec<S>>>);
 #[async_trait]
 impl<S: Session> LockClient for Pool<S> {
     async fn acquire(&self, resource: &str) -> Result<Box<dyn HeldLock>, Failure> {
-        let session = self.0.lock().expect("no task panics").pop();
-        let mut session = session.ok_or("there are more tasks than connections")?;
+        let session = self.0.lock().expect("mutex poisoned").pop();
+        let mut session = session.ok_or("more tasks than connections")?;
         if session.acquire(resource).await? == 0 {
-            return Err("this client only takes free locks".into());
+            return Err("the lease row client only supports uncontended locks".into());
         }
         Ok(Box::new(Lease {
             pool: Self(Arc::clone(&self.0)),
@@ -131,7 +133,7 @@ impl<S: Session> HeldLock for Lease<S> {
             resource,
         } = *self;
         let rows = session.release(&resource).await;
-        pool.0.lock().expect("no task panics").push(session);
+        pool.0.lock().expect("mutex poisoned").push(session);
         rows.is_ok_and(|rows| rows == 1)
     }
 }

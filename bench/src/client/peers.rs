@@ -1,5 +1,5 @@
-//! Other lock libraries. Each is used as in its own documentation, and two also with
-//! `TCP_NODELAY`.
+//! Adapters for other lock libraries, each used as its documentation shows. `rslock` and
+//! `redis-lock` also have variants that enable `TCP_NODELAY`.
 
 use std::{future::ready, sync::Arc, time::Duration};
 
@@ -101,8 +101,8 @@ pub(super) async fn redis_lock(urls: &[String]) -> Result<Box<dyn LockClient>, F
     )))
 }
 
-/// Opens the sockets itself. This version of redis-rs sets `TCP_NODELAY` only through a Cargo
-/// feature, which would also affect [`redis_lock()`].
+/// Connects `redis-lock` with `TCP_NODELAY` by opening the sockets manually. Its version of
+/// redis-rs only exposes the option as a Cargo feature, which would also affect [`redis_lock()`].
 pub(super) async fn redis_lock_nodelay(urls: &[String]) -> Result<Box<dyn LockClient>, Failure> {
     let mut servers = Vec::new();
     for url in urls {
@@ -121,12 +121,13 @@ struct RedisLock(Vec<MultiplexedConnection>);
 #[async_trait]
 impl LockClient for RedisLock {
     async fn acquire(&self, _: &str) -> Result<Box<dyn HeldLock>, Failure> {
-        Err("redis-lock has no acquire".into())
+        Err("redis-lock has no separate acquire call".into())
     }
 
-    /// Its only call acquires, runs a future and releases. It expects each connection in a mutex.
-    /// The mutexes are new for each call, because tasks would wait for each other otherwise.
-    async fn pair(&self, resource: &str) -> Result<bool, Failure> {
+    /// Runs a cycle with `lock_across`, the crate's only entry point, which holds the lock around a
+    /// future. It expects each connection in a mutex, so every call creates its own mutexes to
+    /// avoid serializing the tasks.
+    async fn cycle(&self, resource: &str) -> Result<bool, Failure> {
         let servers: Vec<_> = self
             .0
             .iter()
@@ -136,7 +137,7 @@ impl LockClient for RedisLock {
             ttl: TTL,
             ..LockAcrossOptions::default()
         };
-        // Its error is not `Send`.
+        // The error type isn't `Send`, so it's converted to a string.
         let done = lock_across(&servers, resource, ready(()), options).await;
         done.map(|()| true)
             .map_err(|error| error.to_string().into())
@@ -147,22 +148,22 @@ pub(super) fn redlock(urls: &[String]) -> Box<dyn LockClient> {
     Box::new(Blocking(Arc::new(RedLock::new(urls.to_vec()))))
 }
 
-/// A client whose calls block the thread.
+/// Runs the synchronous `redlock` crate on Tokio's blocking thread pool.
 struct Blocking(Arc<RedLock>);
 
 #[async_trait]
 impl LockClient for Blocking {
     async fn acquire(&self, _: &str) -> Result<Box<dyn HeldLock>, Failure> {
-        Err("a guard of redlock cannot be returned, because it borrows the client".into())
+        Err("cannot return a redlock guard because it borrows the client".into())
     }
 
-    async fn pair(&self, resource: &str) -> Result<bool, Failure> {
+    async fn cycle(&self, resource: &str) -> Result<bool, Failure> {
         let client = Arc::clone(&self.0);
         let resource = resource.as_bytes().to_vec();
-        let pair = move || {
+        let cycle = move || {
             let acquired = client.acquire(&resource, TTL.as_millis() as usize);
             acquired.map(drop).map_err(|error| error.to_string())
         };
-        Ok(spawn_blocking(pair).await?.map(|()| true)?)
+        Ok(spawn_blocking(cycle).await?.map(|()| true)?)
     }
 }

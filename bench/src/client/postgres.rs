@@ -1,4 +1,4 @@
-//! A session-level advisory lock of PostgreSQL. The server queues the waiters.
+//! PostgreSQL session-level advisory locks, which queue waiters on the server.
 
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},

@@ -1,8 +1,8 @@
-//! What a program does without a lock library: a loop that sends the commands of a lock to all
-//! servers, and returns when a majority has answered.
+//! The raw loop, which sends the lock and unlock commands to every server without a lock library
+//! and returns once a majority has granted them.
 //!
-//! It is as fast as the client library allows. But it does not wait for a free lock, and leaves
-//! keys behind after a failed acquire.
+//! It's as fast as the Redis client allows, but it doesn't wait for a held lock, and it leaks keys
+//! after a failed acquisition.
 
 mod fred;
 mod pipelined;
@@ -18,21 +18,21 @@ pub(super) use self::{fred::Fred, pipelined::Pipelined, redis_rs::RedisRs};
 use super::{HeldLock, LockClient};
 use crate::Failure;
 
-/// A client library, as the raw loop uses it.
+/// The operations that the raw loop needs from a Redis client library.
 pub(super) trait Library: 'static {
-    /// A handle to the connection to one server.
+    /// A connection handle for one server.
     type Server: Clone + Send + Sync + 'static;
-    /// A command for all servers.
+    /// A command that is built once and sent to every server.
     type Command: Send + Sync + 'static;
 
-    /// Connects without Nagle's algorithm, and loads the script [`RELEASE`].
+    /// Connects with `TCP_NODELAY` and loads the [`RELEASE`] script.
     fn connect(url: &str) -> impl Future<Output = Result<Self::Server, Failure>> + Send;
 
     fn acquire(resource: &str, token: &Token) -> Self::Command;
 
     fn release(resource: &str, token: &Token) -> Self::Command;
 
-    /// Sends a command. Returns whether the server has granted it.
+    /// Sends a command and returns whether the server granted it.
     fn send(server: Self::Server, command: &Self::Command) -> impl Future<Output = bool> + Send;
 }
 
@@ -60,7 +60,7 @@ impl<L: Library> LockClient for RawLoop<L> {
         rand::rng().fill_bytes(&mut token);
         let acquire = L::acquire(resource, &token);
         if !send_to_all::<L>(&self.0, &acquire).await {
-            return Err("a majority of the servers did not grant the lock".into());
+            return Err("the lock was not granted by a quorum".into());
         }
         let release = L::release(resource, &token);
         Ok(Box::new(RawHeldLock::<L> {
@@ -77,14 +77,14 @@ impl<L: Library> HeldLock for RawHeldLock<L> {
     }
 }
 
-/// Whether a majority has granted the command. Does not wait for the others.
+/// Sends `command` to every server, returning `true` as soon as a majority has granted it.
 async fn send_to_all<L: Library>(servers: &[L::Server], command: &L::Command) -> bool {
-    let answers: FuturesUnordered<_> = servers
+    let replies: FuturesUnordered<_> = servers
         .iter()
         .map(|server| L::send(server.clone(), command))
         .collect();
     let majority = servers.len() / 2 + 1;
-    answers
+    replies
         .filter(|granted| ready(*granted))
         .take(majority)
         .count()
@@ -92,7 +92,7 @@ async fn send_to_all<L: Library>(servers: &[L::Server], command: &L::Command) ->
         == majority
 }
 
-/// The script from the documentation of Redis.
+/// The compare-and-delete script from the Redis documentation.
 const RELEASE: &str = "\
 if redis.call('GET', KEYS[1]) == ARGV[1] then
   return redis.call('DEL', KEYS[1])

@@ -1,5 +1,5 @@
-//! `redlocks`, through its public API. Only this file depends on it, so that the benchmark can be
-//! built with older versions.
+//! Adapts the public `redlocks` API to [`LockClient`]. Keeping these calls in one file makes it
+//! easy to build the benchmark against older versions.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::Failure;
 
 type Client = Result<Box<dyn LockClient>, Failure>;
 
-pub(super) fn over_redis_rs(urls: &[String]) -> Client {
+pub(super) fn with_redis_rs(urls: &[String]) -> Client {
     Ok(Box::new(
         Redlock::builder()
             .nodes(RedisNode::open_all(urls)?)
@@ -24,7 +24,7 @@ pub(super) fn over_redis_rs(urls: &[String]) -> Client {
     ))
 }
 
-pub(super) fn over_fred(urls: &[String]) -> Client {
+pub(super) fn with_fred(urls: &[String]) -> Client {
     Ok(Box::new(
         Redlock::builder()
             .nodes(FredNode::open_all(urls)?)
@@ -32,7 +32,7 @@ pub(super) fn over_fred(urls: &[String]) -> Client {
     ))
 }
 
-pub(super) fn over_deadpool(urls: &[String]) -> Client {
+pub(super) fn with_deadpool(urls: &[String]) -> Client {
     let mut builder = Redlock::builder();
     for url in urls {
         builder = builder.node(RedisNode::new(Config::from_url(url).create_pool(None)?)?);
@@ -40,11 +40,11 @@ pub(super) fn over_deadpool(urls: &[String]) -> Client {
     Ok(Box::new(builder.build()?))
 }
 
-pub(super) fn over_database(urls: &[String]) -> Client {
+pub(super) fn with_database(urls: &[String]) -> Client {
     Ok(Box::new(redlocks::open(urls)?))
 }
 
-pub(super) fn over_memory(nodes: usize) -> Client {
+pub(super) fn in_memory(nodes: usize) -> Client {
     Ok(Box::new(
         Redlock::builder()
             .nodes(MemoryNode::cluster(nodes))
@@ -70,5 +70,5 @@ impl HeldLock for Guard {
     }
 }
 
-/// Longer than any benchmark waits for a lock.
+/// Long enough that no benchmark should reach it.
 const TIMEOUT: Duration = Duration::from_secs(300);

@@ -1,4 +1,5 @@
-//! `status`, `list` and `reset`.
+//! Tests `status`, `list` and `reset`, and the notices that `run` prints, against real and fake
+//! Redis servers.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -41,7 +42,7 @@ fn status_shows_whether_a_lock_is_held() {
 }
 
 #[test]
-fn status_and_list_count_waiting_processes_and_show_no_holder_for_a_reservation() {
+fn status_and_list_count_waiters_and_show_no_holder_for_reserved_lock() {
     let cli = TestCli::start();
     let ticket = |number| format!("00000000000000{number}:0000000000:60000");
     let token = cli.lock("a", "60s");
@@ -71,7 +72,7 @@ fn status_and_list_count_waiting_processes_and_show_no_holder_for_a_reservation(
 }
 
 #[test]
-fn list_shows_a_lock_that_has_another_holder_on_each_node() {
+fn list_shows_lock_with_different_holder_on_each_node() {
     let cli = TestCli::start();
     for (server, token) in cli.servers.iter().zip(["x", "y", "z"]) {
         server
@@ -88,15 +89,15 @@ fn list_shows_a_lock_that_has_another_holder_on_each_node() {
             .cmd::<()>(&["ZADD", "redlocks:queue:{a\n}", "0", ticket])
             .unwrap();
     }
-    let busy = cli.run(&["list", "--foreign"]).stdout;
+    let contended = cli.run(&["list", "--foreign"]).stdout;
     assert!(
-        busy.ends_with("\tchanging hands, 1 process waiting\n"),
-        "{busy}"
+        contended.ends_with("\tchanging hands, 1 process waiting\n"),
+        "{contended}"
     );
 }
 
 #[test]
-fn status_reports_that_it_could_not_read_the_permits() {
+fn status_warns_when_acl_denies_reading_permits() {
     let cli = TestCli::start();
     for server in cli.servers.iter() {
         server
@@ -159,7 +160,7 @@ fn list_shows_each_held_lock_once() {
 #[test]
 fn reset_removes_a_lock_and_notifies_a_waiter() {
     let mut cli = TestCli::start();
-    assert_eq!(cli.run(&["reset", "a"]).code, Some(1), "the lock is free");
+    assert_eq!(cli.run(&["reset", "a"]).code, Some(1), "nothing to reset");
     let locked = cli.run(&["lock", "a", "60s", "--owner", "gone"]);
     cli.store_everywhere("a", locked.stdout.trim());
     let mut waiter = RunningCommand::start(&mut cli.command(&["lock", "a", "60s", "--wait", "1m"]));
@@ -183,7 +184,7 @@ fn reset_removes_a_lock_and_notifies_a_waiter() {
 
 #[cfg(unix)]
 #[test]
-fn reset_stops_the_command_of_the_holder() {
+fn reset_stops_running_command() {
     let cli = TestCli::start();
     let args = [
         "run",
@@ -201,13 +202,13 @@ fn reset_stops_the_command_of_the_holder() {
     running.next_line();
     let status = cli.run(&["status", "a", "--json"]);
     let owner = status.json("holder")["name"].as_str().unwrap().to_owned();
-    assert!(owner.contains('/'), "host and process: {owner}");
+    assert!(owner.contains('/'), "expected host/pid, got {owner}");
     assert_eq!(cli.run(&["reset", "a"]).code, Some(0));
     assert_eq!(running.wait().0, Some(76));
 }
 
 #[test]
-fn keys_have_the_key_prefix() {
+fn commands_apply_key_prefix() {
     let cli = TestCli::start();
     let locked = cli.run(&["lock", "a", "60s", "--key-prefix", "app:"]);
     let token = locked.stdout.trim();
@@ -228,13 +229,14 @@ fn keys_have_the_key_prefix() {
 }
 
 #[test]
-fn list_ends_if_a_server_sends_locks_forever() {
+fn list_gives_up_on_endless_scan() {
     static CURSOR: AtomicU32 = AtomicU32::new(1_000_000);
     let server = FakeServer::start(|command| {
         if !command.starts_with("EVALSHA") || command.contains("REDLOCKS:CHECK") {
             return Some("+OK\r\n".to_owned());
         }
-        // These scripts have no keys, so the request ID follows the digest and a zero.
+        // These scripts take no keys, so the request ID comes right after the SHA and the key
+        // count.
         let id = command.split(' ').nth(3).unwrap();
         let echo = format!("*2\r\n+{id}\r\n");
         if command.contains("REDLOCKS:QUEUE") {
@@ -258,7 +260,7 @@ fn list_ends_if_a_server_sends_locks_forever() {
 
 #[test]
 #[ignore = "slow"]
-fn list_and_reset_leave_the_sessions_of_a_cache_alone() {
+fn list_and_reset_skip_foreign_keys_by_default() {
     let cli = TestCli {
         servers: redlocks_tests::server::Servers::start(1).unwrap(),
     };
@@ -284,7 +286,7 @@ fn list_and_reset_leave_the_sessions_of_a_cache_alone() {
 }
 
 #[test]
-fn status_reports_an_incomplete_search_for_the_last_run_only_for_a_free_lock() {
+fn status_warns_about_failed_last_run_scan_only_if_lock_is_free() {
     let cli = TestCli::start();
     for server in cli.servers.iter() {
         server
@@ -302,7 +304,7 @@ fn status_reports_an_incomplete_search_for_the_last_run_only_for_a_free_lock() {
 #[cfg(unix)]
 #[test]
 #[ignore = "slow"]
-fn run_says_why_it_waits() {
+fn run_reports_holder_during_long_wait() {
     let cli = TestCli::start();
     cli.run(&["lock", "a", "1h", "--owner", "web-3"]);
     let waited = cli.run(&["run", "a", "--wait", "40s", "--", "true"]);
@@ -312,7 +314,7 @@ fn run_says_why_it_waits() {
 
 #[cfg(unix)]
 #[test]
-fn run_says_that_a_command_counts_as_done_although_it_was_asked_to_stop() {
+fn run_warns_when_command_exits_zero_after_sigterm() {
     let cli = TestCli::start();
     let script = "trap 'exit 0' TERM; echo; while :; do sleep 0.1; done";
     let mut running =
@@ -327,7 +329,7 @@ fn run_says_that_a_command_counts_as_done_although_it_was_asked_to_stop() {
 }
 
 #[tokio::test]
-async fn other_data_does_not_hide_a_semaphore_with_the_same_name() {
+async fn foreign_key_does_not_hide_semaphore_with_same_name() {
     let cli = TestCli {
         servers: redlocks_tests::server::Servers::start(1).unwrap(),
     };
@@ -336,7 +338,7 @@ async fn other_data_does_not_hide_a_semaphore_with_the_same_name() {
         let name = command[1];
         cli.servers[0].cmd::<()>(&command).unwrap();
         let _permit = holder.semaphore(name, 2).acquire().await.unwrap();
-        // Once the permit is gone, the other key is all there is to report.
+        // The first round resets the permit, so the second only finds the foreign key.
         for expected in [0, 3] {
             for action in ["status", "reset"] {
                 let output = cli.run(&[action, name]);
@@ -348,7 +350,7 @@ async fn other_data_does_not_hide_a_semaphore_with_the_same_name() {
 }
 
 #[test]
-fn a_foreign_key_on_several_nodes_counts_once() {
+fn foreign_key_on_multiple_nodes_is_counted_once() {
     let cli = TestCli::start();
     for index in 0..3 {
         cli.servers[index]
@@ -359,7 +361,7 @@ fn a_foreign_key_on_several_nodes_counts_once() {
 }
 
 #[test]
-fn a_forbidden_name_does_not_flood_the_log_of_denied_commands() {
+fn denied_name_does_not_flood_acl_log() {
     let cli = TestCli {
         servers: redlocks_tests::server::Servers::start(1).unwrap(),
     };

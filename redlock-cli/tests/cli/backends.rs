@@ -1,4 +1,4 @@
-//! The commands on each kind of store, alone and together with Redis.
+//! Tests the CLI against a real server for each backend, both alone and in a quorum with Redis.
 
 use redlocks_tests::{
     backend::BackendKind, kubernetes::Kubernetes, on_each_backend, server::Servers,
@@ -6,10 +6,10 @@ use redlocks_tests::{
 
 use crate::postgres::{assert_contains, run};
 
-on_each_backend!(sync locks_are_acquired_shown_released_and_reset);
-fn locks_are_acquired_shown_released_and_reset(kind: BackendKind) {
-    let store = kind.start();
-    let url = &store.url();
+on_each_backend!(sync commands_cover_lock_lifecycle);
+fn commands_cover_lock_lifecycle(kind: BackendKind) {
+    let backend = kind.start();
+    let url = &backend.url();
     let token = run(url, &["lock", "a", "10m", "--owner", "ci"], 0).stdout;
     let token = token.trim_end();
     run(url, &["lock", "a", "10m"], 1);
@@ -24,10 +24,10 @@ fn locks_are_acquired_shown_released_and_reset(kind: BackendKind) {
     run(url, &["status", "a"], 1);
 }
 
-on_each_backend!(sync commands_run_once_per_interval_and_with_growing_fencing_tokens);
-fn commands_run_once_per_interval_and_with_growing_fencing_tokens(kind: BackendKind) {
-    let store = kind.start();
-    let url = &store.url();
+on_each_backend!(sync run_supports_once_per_and_increasing_fencing_tokens);
+fn run_supports_once_per_and_increasing_fencing_tokens(kind: BackendKind) {
+    let backend = kind.start();
+    let url = &backend.url();
     let scheduled = ["run", "report", "--once-per", "1d", "--", "echo", "done"];
     assert_eq!(run(url, &scheduled, 0).stdout, "done\n");
     assert_eq!(run(url, &scheduled, 0).stdout, "");
@@ -44,21 +44,21 @@ fn commands_run_once_per_interval_and_with_growing_fencing_tokens(kind: BackendK
     assert!(fence() < fence());
 }
 
-on_each_backend!(sync the_store_and_redis_form_a_majority);
-fn the_store_and_redis_form_a_majority(kind: BackendKind) {
-    let store = kind.start();
+on_each_backend!(sync backend_forms_quorum_with_redis);
+fn backend_forms_quorum_with_redis(kind: BackendKind) {
+    let backend = kind.start();
     let redis = Servers::start(2).unwrap();
-    let urls = &format!("{} {}", store.url(), redis.urls().join(" "));
+    let urls = &format!("{} {}", backend.url(), redis.urls().join(" "));
     assert_contains(&run(urls, &["doctor"], 0).stdout, "3 usable");
 
-    redis[0].stop();
+    redis[0].suspend();
     run(urls, &["lock", "a", "10m"], 0);
-    run(&store.url(), &["status", "a"], 0);
+    run(&backend.url(), &["status", "a"], 0);
 }
 
 #[test]
 #[ignore = "needs an API server"]
-fn doctor_reports_a_role_on_kubernetes_that_cannot_sweep() {
+fn doctor_reports_kubernetes_role_that_cannot_sweep() {
     let server = Kubernetes::shared().unwrap();
     let url = &server.url_for(server.namespace());
     let strict = ["doctor", "--strict", "--accept=single-node"];

@@ -1,4 +1,5 @@
-//! `run` while it waits for the background processes of a command that has exited.
+//! Tests how `run` waits for background processes that outlive the command, using real Redis
+//! servers.
 
 use std::{
     io::{PipeWriter, pipe},
@@ -18,7 +19,8 @@ use crate::{
 const SCRIPT: &str =
     r#"exec 3<&0 > >(exec timeout 200 sh -c "$FILTER" $$); echo last line; exit $0"#;
 
-/// Reports the end of the script, and holds back the log until the test closes the input.
+/// A log filter that prints its PID once the script has exited, then withholds the log until the
+/// test closes stdin.
 const FILTER: &str = r#"
     trap 'echo stopped; exit' TERM
     until grep -q ') Z ' /proc/$0/stat; do sleep 0.01; done
@@ -26,12 +28,13 @@ const FILTER: &str = r#"
     read end <&3
     cat"#;
 
-/// The grace is longer than any wait of a test, and the rest is short enough for early renewals.
+/// The grace period outlasts every test timeout, while the rest of the TTL is short enough that
+/// renewals start early.
 const TTL: Duration = Duration::from_secs(306);
 const GRACE: &str = "--grace=300s";
 
 #[test]
-fn the_lock_is_held_until_a_filter_has_written_the_end_of_the_log() {
+fn lock_is_held_until_log_filter_finishes() {
     for (code, next_output) in [(0, ""), (3, "ran\n")] {
         let cli = TestCli::start();
         let (mut running, input, _) = start(&cli, SCRIPT, code);
@@ -41,12 +44,12 @@ fn the_lock_is_held_until_a_filter_has_written_the_end_of_the_log() {
         assert_eq!(running.next_line(), "last line");
         assert_eq!(running.wait(), (Some(code), String::new()));
         cli.assert_holder("a", None);
-        assert_eq!(output_of_next_host(&cli), next_output);
+        assert_eq!(run_on_next_host(&cli), next_output);
     }
 }
 
 #[test]
-fn the_end_of_the_log_is_written_after_an_earlier_sighup() {
+fn log_filter_finishes_despite_earlier_sighup() {
     let cli = TestCli::start();
     let script = after_signals(&["HUP"], SCRIPT);
     let (mut running, input, _) = start(&cli, &script, 0);
@@ -56,7 +59,7 @@ fn the_end_of_the_log_is_written_after_an_earlier_sighup() {
 }
 
 #[test]
-fn only_a_scheduled_job_counts_as_done_after_a_signal() {
+fn only_scheduled_job_is_reported_done_after_signal() {
     let cli = TestCli::start();
     let script = "trap 'exit 0' TERM; echo ready; while :; do sleep 0.01; done";
     for (option, is_job) in [("--wait=1m", false), ("--once-per=1h", true)] {
@@ -70,9 +73,9 @@ fn only_a_scheduled_job_counts_as_done_after_a_signal() {
     }
 }
 
-/// A child from before `exec` stands in for an orphan that process 1 has adopted.
+/// A child spawned before `exec` stands in for an orphan that `redlock` would adopt as PID 1.
 #[test]
-fn children_are_reaped_during_the_wait_for_the_lock() {
+fn children_are_reaped_while_waiting_for_lock() {
     let cli = TestCli::start();
     cli.lock("a", "10m");
     let script = r#"
@@ -91,7 +94,7 @@ fn children_are_reaped_during_the_wait_for_the_lock() {
 
 /// systemd sends both signals with `SendSIGHUP=yes`.
 #[test]
-fn there_is_no_wait_after_sigterm_although_sighup_follows() {
+fn sigterm_skips_background_wait_even_if_sighup_follows() {
     let cli = TestCli::start();
     // The script waits for its worker, because a process that is still starting can miss SIGTERM.
     let script = "exec 3<&0; read ready < <(exec timeout 200 sh -c 'echo ready; read end <&3')";
@@ -106,7 +109,7 @@ fn there_is_no_wait_after_sigterm_although_sighup_follows() {
 }
 
 #[test]
-fn a_signal_to_stop_ends_the_wait_and_the_job_is_done() {
+fn sigint_interrupts_background_wait_and_job_counts_as_done() {
     let cli = TestCli::start();
     let (mut running, _input, _) = start(&cli, SCRIPT, 0);
     running.signal(Signal::INT);
@@ -114,12 +117,12 @@ fn a_signal_to_stop_ends_the_wait_and_the_job_is_done() {
     let (code, stderr) = running.wait();
     assert_eq!(code, Some(0), "{stderr}");
     assert!(!stderr.contains("after signal"), "{stderr}");
-    assert_eq!(output_of_next_host(&cli), "");
+    assert_eq!(run_on_next_host(&cli), "");
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_loss_ends_the_wait_and_the_job_is_done() {
+fn lock_loss_interrupts_background_wait_and_job_counts_as_done() {
     let cli = TestCli::start();
     let (mut running, _input, _) = start(&cli, SCRIPT, 0);
     for server in cli.servers.iter() {
@@ -132,28 +135,30 @@ fn a_loss_ends_the_wait_and_the_job_is_done() {
 }
 
 #[test]
-fn the_filter_ends_if_redlock_is_killed_during_the_wait() {
+fn log_filter_exits_if_redlock_is_killed_while_waiting() {
     let cli = TestCli::start();
     let (running, _input, filter) = start(&cli, SCRIPT, 0);
     running.signal(Signal::KILL);
-    wait_until("the filter has ended", || {
+    wait_until("the filter has exited", || {
         matches!(state(filter), None | Some('Z' | 'X'))
     });
 }
 
-/// Like `su -c job &`: only an orphan in the command's group leads to the other session.
+/// As with `su -c job &`, the only link to the other session is an orphan in the command's process
+/// group.
 #[test]
-fn the_session_of_a_background_process_ends_if_redlock_is_killed_during_the_wait() {
+fn background_session_exits_if_redlock_is_killed_while_waiting() {
     let cli = TestCli::start();
     let script = r#"exec 3<&0; setsid --fork --wait sh -c "$FILTER" $$ &"#;
     let (running, _input, worker) = start(&cli, script, 0);
     running.signal(Signal::KILL);
-    wait_until("the worker has ended", || {
+    wait_until("the worker has exited", || {
         matches!(state(worker), None | Some('Z' | 'X'))
     });
 }
 
-/// The script, after it has sent each of these signals to `redlock` and has received it back.
+/// Prefixes `script` with code that sends each signal to `redlock` and waits for it to be forwarded
+/// back.
 fn after_signals(names: &[&str], script: &str) -> String {
     let round_trip = |name| {
         format!(
@@ -163,7 +168,8 @@ fn after_signals(names: &[&str], script: &str) -> String {
     names.iter().map(round_trip).collect::<String>() + script
 }
 
-/// Runs a script until `redlock` waits for the filter. Returns the filter's input and id, too.
+/// Starts `script` and blocks until `redlock` is waiting for the filter. Returns the running
+/// command along with the filter's stdin and PID.
 fn start(cli: &TestCli, script: &str, code: i32) -> (RunningCommand, PipeWriter, Pid) {
     let (reader, input) = pipe().unwrap();
     let ttl = format!("--ttl={}s", TTL.as_secs());
@@ -171,12 +177,12 @@ fn start(cli: &TestCli, script: &str, code: i32) -> (RunningCommand, PipeWriter,
     command.args(["--", "bash", "-c", script, &code.to_string()]);
     let mut running = RunningCommand::start(command.env("FILTER", FILTER).stdin(reader));
     let filter = Pid::from_raw(running.next_line().parse().unwrap()).unwrap();
-    // A renewal shows that `redlock` has run since the script ended.
+    // A renewal proves that `redlock` has been scheduled since the script exited.
     cli.wait_for_renewal("a", TTL);
     (running, input, filter)
 }
 
-fn output_of_next_host(cli: &TestCli) -> String {
+fn run_on_next_host(cli: &TestCli) -> String {
     let output = cli.run(&["run", "a", "--once-per=1d", "--", "echo", "ran"]);
     assert_eq!(output.code, Some(0), "{output:?}");
     output.stdout

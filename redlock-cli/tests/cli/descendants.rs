@@ -1,4 +1,5 @@
-//! `run` with a command whose descendants start their own process groups or sessions.
+//! Tests how `run` supervises descendants that start their own process groups or sessions, using
+//! real Redis servers.
 
 use std::{
     collections::BTreeMap,
@@ -10,18 +11,18 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{LONG_TIMEOUT, RunningCommand, TestCli, wait_until};
+use crate::support::{NODE_TIMEOUT_ARG, RunningCommand, TestCli, wait_until};
 
-/// Starts processes that do not belong to the job. `redlock` inherits some as children by `exec`.
+/// Starts processes that aren't part of the job. Some become `redlock`'s children through `exec`.
 const CALLER: &str = r#"
     (sh -c "$BYSTANDER" sibling &)
     sh -c "$BYSTANDER" inherited &
     timeout 100 sh -c "$BYSTANDER" inherited-group &
     exec "$@""#;
 
-/// Starts a daemon, and a worker in each kind of process group. Ends after a line of input.
+/// Starts a daemon, plus a worker in each kind of process group, and exits after reading a line.
 ///
-/// Like `su -c`, `setsid -fw` starts a child in a new session, and waits for it.
+/// Like `su -c`, `setsid -fw` starts a child in a new session and waits for it.
 const JOB: &str = r#"
     trap 'echo supervised $$' WINCH
     (setsid sh -c "$BYSTANDER" daemon &)
@@ -41,7 +42,7 @@ const BYSTANDER: &str = "echo bystander $0 $$; exec sleep 100";
 const WORKER: &str = "trap '' HUP TERM; echo worker $0 $$; exec sleep 100";
 
 #[test]
-fn all_groups_are_stopped_when_the_command_ends() {
+fn all_groups_are_stopped_when_the_command_exits() {
     let mut job = Job::start("10m", "500ms");
     writeln!(job.input, "end").unwrap();
     assert_eq!(job.running.wait().0, Some(0));
@@ -70,7 +71,7 @@ fn all_groups_are_stopped_when_the_lock_is_lost() {
 }
 
 #[test]
-fn the_groups_that_the_helper_can_reach_end_if_redlock_is_killed() {
+fn watchdog_kills_reachable_groups_if_redlock_is_killed() {
     let job = Job::start("10m", "500ms");
     job.running.signal(Signal::KILL);
     wait_until("only the orphaned group is left", || {
@@ -83,76 +84,77 @@ fn the_groups_that_the_helper_can_reach_end_if_redlock_is_killed() {
 }
 
 #[test]
-fn all_groups_end_if_redlock_is_killed_after_sigterm() {
+fn all_groups_exit_if_redlock_is_killed_after_sigterm() {
     let job = Job::start("10m", "5m");
     job.running.signal(Signal::TERM);
-    wait_until("the shell has ended", || {
+    wait_until("the shell has exited", || {
         state(job.shell.unwrap()) == Some('Z')
     });
     assert_eq!(running(&job.workers).len(), job.workers.len());
     job.running.signal(Signal::KILL);
-    wait_until("the workers have ended", || {
-        let has_ended = |id: &Pid| matches!(state(*id), None | Some('Z' | 'X'));
-        job.workers.values().all(has_ended)
+    wait_until("the workers have exited", || {
+        let has_exited = |id: &Pid| matches!(state(*id), None | Some('Z' | 'X'));
+        job.workers.values().all(has_exited)
     });
     job.assert_only_bystanders_run();
 }
 
 #[test]
-fn a_shielded_task_can_finish_after_a_forwarded_signal() {
-    for shield in SHIELDS {
+fn detached_task_can_finish_after_forwarded_signal() {
+    for wrapper in WRAPPERS {
         let cli = TestCli::start();
-        let (mut running, mut input, _) = start_shielded_task(&cli, shield);
+        let (mut running, mut input, _) = start_detached_task(&cli, wrapper);
         writeln!(input, "end").unwrap();
-        assert_eq!(running.next_line(), "finished", "{shield}");
-        assert_eq!(running.wait().0, Some(0), "{shield}");
+        assert_eq!(running.next_line(), "finished", "{wrapper}");
+        assert_eq!(running.wait().0, Some(0), "{wrapper}");
     }
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_shielded_task_is_stopped_after_a_forwarded_signal_and_a_loss() {
-    for shield in SHIELDS {
+fn detached_task_is_stopped_on_lock_loss_after_forwarded_signal() {
+    for wrapper in WRAPPERS {
         let cli = TestCli::start();
-        let (mut running, _input, task) = start_shielded_task(&cli, shield);
+        let (mut running, _input, task) = start_detached_task(&cli, wrapper);
         for server in cli.servers.iter() {
             server.cmd::<()>(&["SET", "a", "another"]).unwrap();
         }
-        assert_eq!(running.wait().0, Some(76), "{shield}");
-        assert!(matches!(state(task), None | Some('Z' | 'X')), "{shield}");
+        assert_eq!(running.wait().0, Some(76), "{wrapper}");
+        assert!(matches!(state(task), None | Some('Z' | 'X')), "{wrapper}");
     }
 }
 
 #[test]
-fn a_shielded_task_ends_if_redlock_is_killed_after_a_forwarded_signal() {
-    for shield in SHIELDS {
+fn detached_task_exits_if_redlock_is_killed_after_forwarded_signal() {
+    for wrapper in WRAPPERS {
         let cli = TestCli::start();
-        let (running, _input, task) = start_shielded_task(&cli, shield);
+        let (running, _input, task) = start_detached_task(&cli, wrapper);
         running.signal(Signal::KILL);
-        wait_until("the task has ended", || {
+        wait_until("the task has exited", || {
             matches!(state(task), None | Some('Z' | 'X'))
         });
     }
 }
 
 #[test]
-fn a_task_in_another_group_is_suspended_and_continued_with_the_command() {
+fn task_in_another_group_is_suspended_and_resumed_with_command() {
     let cli = TestCli::start();
-    let (running, _input, task) = start_shielded_task(&cli, OWN_GROUP);
+    let (running, _input, task) = start_detached_task(&cli, OWN_GROUP);
     running.signal(Signal::TSTP);
     wait_until("the task is suspended", || state(task) == Some('T'));
     running.signal(Signal::CONT);
-    wait_until("the task continues", || state(task) == Some('S'));
+    wait_until("the task resumes", || state(task) == Some('S'));
 }
 
-/// Programs that run their arguments in another session, or in another group of this session.
-const SHIELDS: [&str; 2] = ["setsid", OWN_GROUP];
+/// Wrappers that detach a command into a new session, or a new process group in this session.
+const WRAPPERS: [&str; 2] = ["setsid", OWN_GROUP];
 const OWN_GROUP: &str = "timeout 100";
 
-/// Starts a worker and sends it signals, after which it still waits for its task. The task runs
-/// behind one of the [`SHIELDS`], and finishes after a line of input. Returns that input and the
-/// task's id, too.
-fn start_shielded_task(cli: &TestCli, shield: &str) -> (RunningCommand, PipeWriter, Pid) {
+/// Starts a worker that traps signals while it waits for a task, then sends it several signals.
+///
+/// The task runs under one of the [`WRAPPERS`] and exits after reading a line. Returns the running
+/// command along with the task's stdin and PID.
+fn start_detached_task(cli: &TestCli, wrapper: &str) -> (RunningCommand, PipeWriter, Pid) {
     let worker = r#"
         for name in TERM USR1 WINCH; do trap "echo $name" $name; done
         exec 3<&0
@@ -162,11 +164,11 @@ fn start_shielded_task(cli: &TestCli, shield: &str) -> (RunningCommand, PipeWrit
     let (reader, input) = pipe().unwrap();
     let mut command = cli.with_default_timeout(&["run", "a", "--ttl=12s", "--wait=30s"]);
     command
-        .args(["--", "sh", "-c", worker, shield])
+        .args(["--", "sh", "-c", worker, wrapper])
         .stdin(reader);
     let mut running = RunningCommand::start(&mut command);
     let task = Pid::from_raw(running.next_line().parse().unwrap()).unwrap();
-    // The last signal shows that the others have been sent to all their receivers.
+    // Once the last signal arrives, the earlier ones must have been sent to every recipient.
     for (signal, name) in [
         (Signal::TERM, "TERM"),
         (Signal::USR1, "USR1"),
@@ -179,7 +181,7 @@ fn start_shielded_task(cli: &TestCli, shield: &str) -> (RunningCommand, PipeWrit
 }
 
 #[test]
-fn a_daemon_survives_a_normal_end_although_its_parent_has_received_a_signal() {
+fn daemon_survives_normal_exit_of_signaled_parent() {
     let cli = TestCli::start();
     let script = "trap 'exit 0' USR1; setsid sh -c 'echo $$; exec sleep 100' 2>/dev/null & wait";
     let mut run = RunningCommand::start(&mut cli.command(&["run", "a", "--", "sh", "-c", script]));
@@ -191,12 +193,12 @@ fn a_daemon_survives_a_normal_end_although_its_parent_has_received_a_signal() {
 }
 
 #[test]
-fn the_helper_does_not_kill_a_process_that_has_reused_an_id() {
+fn watchdog_does_not_kill_process_with_reused_pid() {
     let start = || Command::new("sleep").arg("100").process_group(0).spawn();
     let mut command = start().unwrap();
-    let mut stranger = start().unwrap();
+    let mut unrelated = start().unwrap();
     let (reader, mut input) = pipe().unwrap();
-    writeln!(input, "{}\n{}:1", command.id(), stranger.id()).unwrap();
+    writeln!(input, "{}\n{}:1", command.id(), unrelated.id()).unwrap();
     drop(input);
     let script = include_str!("../../src/run/watchdog.sh");
     Command::new("sh")
@@ -204,18 +206,18 @@ fn the_helper_does_not_kill_a_process_that_has_reused_an_id() {
         .stdin(reader)
         .output()
         .unwrap();
-    kill_process(Pid::from_child(&stranger), Signal::TERM).unwrap();
+    kill_process(Pid::from_child(&unrelated), Signal::TERM).unwrap();
     assert_eq!(
         command.wait().unwrap().signal(),
         Some(Signal::KILL.as_raw())
     );
     assert_eq!(
-        stranger.wait().unwrap().signal(),
+        unrelated.wait().unwrap().signal(),
         Some(Signal::TERM.as_raw())
     );
 }
 
-/// `redlock run` with [`JOB`], started by [`CALLER`].
+/// A `redlock run` process that was started by [`CALLER`] and is running [`JOB`].
 struct Job {
     running: RunningCommand,
     input: PipeWriter,
@@ -234,7 +236,7 @@ impl Job {
             // Without the redirection, `RunningCommand::wait` would wait for the bystanders.
             .args(["env", "--default-signal", "sh", "-c"])
             .args([&format!("exec 2>/dev/null {CALLER}"), "caller"])
-            .args([env!("CARGO_BIN_EXE_redlock"), "run", "a", LONG_TIMEOUT])
+            .args([env!("CARGO_BIN_EXE_redlock"), "run", "a", NODE_TIMEOUT_ARG])
             .args(["--ttl", ttl, "--grace", grace, "--", "sh", "-c", JOB])
             .envs([("WORKER", WORKER), ("BYSTANDER", BYSTANDER)])
             .env("REDLOCK_NODES", cli.servers.urls().join(" "))
@@ -284,7 +286,7 @@ impl Drop for Job {
     }
 }
 
-/// The names of the processes that have neither ended nor been suspended.
+/// Returns the names of the processes that are alive and not suspended.
 fn running(processes: &BTreeMap<String, Pid>) -> Vec<&str> {
     processes
         .iter()
@@ -293,7 +295,7 @@ fn running(processes: &BTreeMap<String, Pid>) -> Vec<&str> {
         .collect()
 }
 
-/// The letter that `ps` shows as the state of a process, or `None` if it is gone.
+/// Returns the process's state code as shown by `ps`, or `None` if it no longer exists.
 pub(crate) fn state(id: Pid) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.chars().next()

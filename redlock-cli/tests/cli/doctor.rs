@@ -1,4 +1,4 @@
-//! `doctor`.
+//! Tests the findings and exit codes of `doctor` against real and fake Redis servers.
 
 use std::thread;
 
@@ -9,15 +9,15 @@ use crate::{
     support::{CommandOutput, TestCli, redlock},
 };
 
-/// Three servers without problems.
-fn healthy() -> TestCli {
+/// Starts three correctly configured servers.
+fn start_healthy() -> TestCli {
     TestCli {
         servers: Servers::with(3, &Options::new().persistent()).unwrap(),
     }
 }
 
-/// The name and the node index of each finding.
-fn found(cli: &TestCli, output: &CommandOutput) -> Vec<(String, Option<usize>)> {
+/// Returns each finding's name and node index.
+fn parse_findings(cli: &TestCli, output: &CommandOutput) -> Vec<(String, Option<usize>)> {
     let index = |node: &str| {
         let port = |url: &String| url.contains(node.trim_end_matches("/0"));
         cli.servers.urls().iter().position(port).unwrap()
@@ -32,22 +32,21 @@ fn found(cli: &TestCli, output: &CommandOutput) -> Vec<(String, Option<usize>)> 
         .collect()
 }
 
-fn names(cli: &TestCli, args: &[&str]) -> (Option<i32>, Vec<(String, Option<usize>)>) {
-    // Whether the servers count as recently restarted depends on the speed of the machine, so that
-    // finding is ignored.
+fn run_doctor(cli: &TestCli, args: &[&str]) -> (Option<i32>, Vec<(String, Option<usize>)>) {
+    // Ignore the `restarted` finding, which depends on how fast the machine is.
     let all = ["doctor", "--json", "--accept", "restarted", "--ttl", "1m"];
     let args: Vec<_> = all.iter().chain(args).copied().collect();
     let output = cli.run(&args);
     let code = output.code;
-    let mut found = found(cli, &output);
+    let mut found = parse_findings(cli, &output);
     found.retain(|(name, _)| name != "restarted");
     (code, found)
 }
 
 #[test]
 fn persistent_servers_are_healthy() {
-    let cli = healthy();
-    assert_eq!(names(&cli, &[]), (Some(0), vec![]));
+    let cli = start_healthy();
+    assert_eq!(run_doctor(&cli, &[]), (Some(0), vec![]));
     let output = cli.run(&["doctor", "--ttl", "1m"]);
     assert_eq!((output.code, &*output.stderr), (Some(0), ""), "{output:?}");
     assert!(
@@ -58,11 +57,11 @@ fn persistent_servers_are_healthy() {
     );
     assert!(
         !output.stdout.contains('\u{1b}'),
-        "colours without a terminal: {output:?}"
+        "piped output should not be colored: {output:?}"
     );
     for server in cli.servers.iter() {
         let keys: Vec<String> = server.cmd(&["KEYS", "redlock-doctor*"]).unwrap();
-        assert_eq!(keys, [""; 0], "the test lock is released");
+        assert_eq!(keys, [""; 0], "the probe lock should be released");
     }
 }
 
@@ -70,14 +69,17 @@ fn persistent_servers_are_healthy() {
 fn missing_persistence_is_a_risk() {
     let cli = TestCli::start();
     let risk = |index| ("no-persistence".to_owned(), Some(index));
-    assert_eq!(names(&cli, &[]), (Some(0), vec![risk(0), risk(1), risk(2)]));
-    let (code, strict) = names(&cli, &["--strict", "--accept", "no-persistence"]);
-    assert_eq!(code, Some(1), "a strict node rejects these servers");
+    assert_eq!(
+        run_doctor(&cli, &[]),
+        (Some(0), vec![risk(0), risk(1), risk(2)])
+    );
+    let (code, strict) = run_doctor(&cli, &["--strict", "--accept", "no-persistence"]);
+    assert_eq!(code, Some(1), "strict mode should reject the servers");
     assert!(
         strict.contains(&("rejected".to_owned(), Some(0))),
         "{strict:?}"
     );
-    let with_quarantine = names(&cli, &["--strict", "--quarantine", "1m"]);
+    let with_quarantine = run_doctor(&cli, &["--strict", "--quarantine", "1m"]);
     assert_eq!(with_quarantine, (Some(0), vec![risk(0), risk(1), risk(2)]));
     let text = cli.run(&["doctor"]).stdout;
     let forced = cli
@@ -87,7 +89,7 @@ fn missing_persistence_is_a_risk() {
         .unwrap();
     assert!(
         CommandOutput::new(forced).stdout.contains('\u{1b}'),
-        "CLICOLOR_FORCE enables colours"
+        "CLICOLOR_FORCE should enable colors"
     );
     assert!(
         text.contains("risk [no-persistence]: the server can lose held locks on restart"),
@@ -104,20 +106,20 @@ fn missing_persistence_is_a_risk() {
     ]);
     assert_eq!(output.code, Some(1));
     assert!(
-        found(&cli, &output).contains(&("restarted".to_owned(), Some(0))),
+        parse_findings(&cli, &output).contains(&("restarted".to_owned(), Some(0))),
         "{output:?}"
     );
     let unknown = cli.run(&["doctor", "--accept", "is-replica"]);
     assert_eq!(
         unknown.code,
         Some(2),
-        "a problem cannot be accepted: {unknown:?}"
+        "only risks can be accepted: {unknown:?}"
     );
 }
 
 #[test]
-fn wrong_server_settings_are_found() {
-    let mut cli = healthy();
+fn unsafe_server_settings_are_reported() {
+    let mut cli = start_healthy();
     let set = |index: usize, name: &str, value: &str| {
         cli.servers[index]
             .cmd::<()>(&["CONFIG", "SET", name, value])
@@ -130,26 +132,30 @@ fn wrong_server_settings_are_found() {
         ("appendfsync".to_owned(), Some(0)),
         ("eviction".to_owned(), Some(1)),
     ];
-    assert_eq!(names(&cli, &[]), (Some(0), expected.clone()));
+    assert_eq!(run_doctor(&cli, &[]), (Some(0), expected.clone()));
     set(0, "appendfsync", "always");
     set(0, "no-appendfsync-on-rewrite", "yes");
-    assert_eq!(names(&cli, &[]), (Some(0), expected));
+    assert_eq!(run_doctor(&cli, &[]), (Some(0), expected));
     set(0, "no-appendfsync-on-rewrite", "no");
     set(1, "maxmemory", "0");
     cli.servers[2].make_read_only().unwrap();
     assert_eq!(
-        names(&cli, &[]),
+        run_doctor(&cli, &[]),
         (Some(1), vec![("is-replica".to_owned(), Some(2))])
     );
     cli.servers[1].kill();
-    let (code, found) = names(&cli, &[]);
-    assert_eq!(code, Some(1), "one of three can be used: {found:?}");
+    let (code, found) = run_doctor(&cli, &[]);
+    assert_eq!(
+        code,
+        Some(1),
+        "only one of three nodes is usable: {found:?}"
+    );
     assert_eq!(found[0], ("unreachable".to_owned(), Some(1)));
 }
 
 #[test]
-fn servers_that_may_evict_keys_are_rejected_only_with_the_strict_setting() {
-    let cli = healthy();
+fn eviction_is_rejected_only_in_strict_mode() {
+    let cli = start_healthy();
     for server in cli.servers.iter() {
         server
             .cmd::<()>(&["CONFIG", "SET", "maxmemory", "1gb"])
@@ -166,25 +172,25 @@ fn servers_that_may_evict_keys_are_rejected_only_with_the_strict_setting() {
     let found: Vec<_> = (0..3)
         .map(|index| ("eviction".to_owned(), Some(index)))
         .collect();
-    assert_eq!(names(&cli, &[]), (Some(0), found));
-    assert_eq!(names(&cli, &["--strict"]).0, Some(1));
+    assert_eq!(run_doctor(&cli, &[]), (Some(0), found));
+    assert_eq!(run_doctor(&cli, &["--strict"]).0, Some(1));
 }
 
 #[test]
-fn with_the_strict_setting_a_risk_must_be_accepted() {
+fn strict_mode_requires_accepting_risks() {
     let cli = TestCli {
         servers: Servers::with(1, &Options::new().persistent()).unwrap(),
     };
     let risks = vec![("single-node".to_owned(), None)];
-    assert_eq!(names(&cli, &["--strict"]), (Some(1), risks.clone()));
+    assert_eq!(run_doctor(&cli, &["--strict"]), (Some(1), risks.clone()));
     assert_eq!(
-        names(&cli, &["--strict", "--accept", "single-node"]),
+        run_doctor(&cli, &["--strict", "--accept", "single-node"]),
         (Some(0), risks)
     );
 }
 
 #[test]
-fn a_server_that_does_not_support_the_safety_settings_is_a_problem() {
+fn strict_mode_and_quarantine_reject_server_whose_acl_denies_info() {
     let options = Options::new()
         .persistent()
         .user("u", "secret", ["~*", "&*", "+@all", "-info"]);
@@ -205,7 +211,7 @@ fn a_server_that_does_not_support_the_safety_settings_is_a_problem() {
 }
 
 #[test]
-fn a_single_server_with_default_settings_passes_and_its_risks_are_shown() {
+fn single_server_with_default_settings_passes_with_risks() {
     let cli = TestCli {
         servers: Servers::start(1).unwrap(),
     };
@@ -219,7 +225,7 @@ fn a_single_server_with_default_settings_passes_and_its_risks_are_shown() {
 }
 
 #[test]
-fn a_server_may_return_any_numbers() {
+fn huge_numbers_from_server_do_not_overflow() {
     let fake = FakeServer::start(|command| match command {
         "TIME" => Some(format!("*2\r\n$20\r\n{0}\r\n$20\r\n{0}\r\n", u64::MAX)),
         info if info.starts_with("INFO") => {
@@ -251,19 +257,19 @@ fn a_server_may_return_any_numbers() {
         "{output:?}"
     );
     let findings = output.json("findings");
-    let is_clock = |finding: &serde_json::Value| finding["name"] == "clock-skew";
+    let is_clock_skew = |finding: &serde_json::Value| finding["name"] == "clock-skew";
     assert!(
-        findings.as_array().unwrap().iter().any(is_clock),
+        findings.as_array().unwrap().iter().any(is_clock_skew),
         "{output:?}"
     );
 }
 
 #[test]
-fn a_hanging_server_is_unreachable() {
+fn unresponsive_server_is_reported_unreachable() {
     let cli = TestCli::start();
-    cli.servers[1].stop();
+    cli.servers[1].suspend();
     let args = ["--node-timeout", "1500ms", "--accept", "no-persistence"];
-    let (code, found) = names(&cli, &args);
+    let (code, found) = run_doctor(&cli, &args);
     cli.servers[1].resume();
     let expected = [
         ("no-persistence", 0),
@@ -275,8 +281,8 @@ fn a_hanging_server_is_unreachable() {
 }
 
 #[test]
-fn a_server_with_two_addresses_is_found() {
-    let cli = healthy();
+fn same_server_under_two_addresses_is_reported() {
+    let cli = start_healthy();
     let port = cli.servers[0].port();
     let urls = [
         cli.servers[0].url(),
@@ -297,7 +303,7 @@ fn a_server_with_two_addresses_is_found() {
 }
 
 #[test]
-fn missing_permissions_are_found() {
+fn missing_acl_permissions_are_reported() {
     let options = Options::new().persistent().user(
         "job",
         "secret",
@@ -313,7 +319,7 @@ fn missing_permissions_are_found() {
         .iter()
         .map(|server| server.url_for("job").unwrap())
         .collect();
-    let output = |args: &[&str]| {
+    let run = |args: &[&str]| {
         CommandOutput::new(
             redlock(args)
                 .env("REDLOCK_NODES", urls.join(" "))
@@ -321,19 +327,19 @@ fn missing_permissions_are_found() {
                 .unwrap(),
         )
     };
-    let refused = output(&["doctor", "--json"]);
+    let refused = run(&["doctor", "--json"]);
     assert_eq!(
         refused.code,
         Some(1),
-        "the user may not use the default prefix: {refused:?}"
+        "the ACL should deny the default prefix: {refused:?}"
     );
     assert!(
-        found(&cli, &refused).contains(&("lock-failed".to_owned(), Some(0))),
+        parse_findings(&cli, &refused).contains(&("lock-failed".to_owned(), Some(0))),
         "{refused:?}"
     );
-    let allowed = output(&["doctor", "--json", "--prefix", "job:"]);
+    let allowed = run(&["doctor", "--json", "--prefix", "job:"]);
     assert_eq!(allowed.code, Some(0), "{allowed:?}");
-    let names = found(&cli, &allowed);
+    let names = parse_findings(&cli, &allowed);
     for name in ["info-denied", "no-notifications", "no-queue", "no-fencing"] {
         assert!(
             names.contains(&(name.to_owned(), Some(0))),
@@ -352,7 +358,7 @@ fn missing_permissions_are_found() {
 }
 
 #[test]
-fn errors_of_servers_are_safe_to_print() {
+fn server_errors_are_escaped_and_truncated() {
     let fake = FakeServer::start(|_| {
         Some(format!(
             "-ERR \u{1b}[2J\u{9b}2J\u{7}{}\r\n",
@@ -360,7 +366,7 @@ fn errors_of_servers_are_safe_to_print() {
         ))
     });
     let run = |args: &[&str]| {
-        // Parsing many long errors can take seconds on a busy machine.
+        // Parsing many long errors can take seconds on a loaded machine.
         let output = redlock(args)
             .arg("--node-timeout=1m")
             .env("REDLOCK_NODES", fake.url())
@@ -368,7 +374,7 @@ fn errors_of_servers_are_safe_to_print() {
             .unwrap();
         CommandOutput::new(output)
     };
-    let check = |args: &[&str]| {
+    let assert_sanitized = |args: &[&str]| {
         let output = run(args);
         let code = if args[0] == "doctor" { 1 } else { 3 };
         assert_eq!(output.code, Some(code), "{args:?}");
@@ -396,13 +402,13 @@ fn errors_of_servers_are_safe_to_print() {
             &["reset", "a"],
             &["doctor", "--ttl", "10m"],
         ] {
-            scope.spawn(move || check(args));
+            scope.spawn(move || assert_sanitized(args));
         }
     });
 }
 
 #[test]
-fn settings_that_were_not_requested_are_ignored() {
+fn unrequested_config_values_are_ignored() {
     let fake = FakeServer::start(|command| {
         let settings = "*2\r\n$13\r\nredis_version\r\n$4\r\n\u{1b}[2J\r\n";
         Some(
@@ -426,15 +432,15 @@ fn settings_that_were_not_requested_are_ignored() {
 }
 
 #[test]
-fn after_a_timeout_no_more_requests_are_sent() {
-    let silent = FakeServer::start(|command| {
+fn remaining_probes_are_skipped_after_timeout() {
+    let unresponsive = FakeServer::start(|command| {
         (!command.starts_with("INFO")).then(|| "-ERR no\r\n".to_owned())
     });
-    // Answers the first request, `INFO` for one section, but not `INFO` for all sections.
+    // This server replies to the initial single-section `INFO`, but not to the full `INFO`.
     let failing =
         FakeServer::start(|command| (command != "INFO").then(|| "-ERR no\r\n".to_owned()));
-    // The second server must answer its first request in time.
-    for (fake, timeout, expected) in [(silent, "100ms", 0), (failing, "2s", 1)] {
+    // The second server gets a longer timeout because its first reply must arrive in time.
+    for (fake, timeout, expected) in [(unresponsive, "100ms", 0), (failing, "2s", 1)] {
         let output = redlock(&["doctor", "--json", "--node-timeout", timeout])
             .env("REDLOCK_NODES", fake.url())
             .output()
@@ -450,13 +456,13 @@ fn after_a_timeout_no_more_requests_are_sent() {
             "unreachable",
             "{output:?}"
         );
-        let own = fake
+        let full_info_requests = fake
             .received("INFO")
             .iter()
             .filter(|command| *command == "INFO")
             .count();
         assert_eq!(
-            (own, fake.received("PING").len()),
+            (full_info_requests, fake.received("PING").len()),
             (expected, 0),
             "{:?}",
             fake.received("")
@@ -465,7 +471,7 @@ fn after_a_timeout_no_more_requests_are_sent() {
 }
 
 #[test]
-fn the_test_lock_is_released_even_if_the_answer_is_lost() {
+fn probe_lock_is_released_even_if_reply_is_lost() {
     let fake = FakeServer::start(|command| match command {
         lock if lock.contains("REDLOCK-DOCTOR:") => None,
         script if script.starts_with("EVAL") => Some("$-1\r\n".to_owned()),
@@ -499,7 +505,7 @@ fn the_test_lock_is_released_even_if_the_answer_is_lost() {
     assert_eq!(
         (release[0], release.len()),
         ("EVALSHA", 6),
-        "script, key, request ID and token: {release:?}"
+        "expected script, key, request ID and token: {release:?}"
     );
 }
 

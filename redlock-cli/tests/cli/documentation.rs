@@ -1,4 +1,5 @@
-//! Checks the examples in the READMEs, the documentation and the help text.
+//! Runs the examples from the READMEs, the book and `--help` against real Redis servers, and checks
+//! the generated completions and man pages.
 
 use std::{
     fs,
@@ -6,23 +7,21 @@ use std::{
 };
 
 use crate::{
-    shell_session::{Expect, Step, console_blocks, run_steps, sh_blocks},
+    shell_session::{Expect, Step, assert_steps, console_blocks, sh_blocks},
     support::{CommandOutput, redlock},
 };
 
-/// All pages of this repository that may have examples.
+/// Returns the path and contents of every Markdown page that may contain examples.
 fn pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let mut folders = vec![root.to_owned(), root.join("docs")];
+    let mut dirs = vec![root.to_owned(), root.join("docs")];
     let entries = fs::read_dir(root)
         .unwrap()
         .map(|entry| entry.unwrap().path());
-    folders.extend(entries.filter(|path| path.join("Cargo.toml").exists()));
-    let files = folders
-        .iter()
-        .flat_map(|folder| fs::read_dir(folder).unwrap());
+    dirs.extend(entries.filter(|path| path.join("Cargo.toml").exists()));
+    let files = dirs.iter().flat_map(|dir| fs::read_dir(dir).unwrap());
     let files = files.map(|file| file.unwrap().path());
-    let files = files.filter(|path| path.extension().is_some_and(|ending| ending == "md"));
+    let files = files.filter(|path| path.extension().is_some_and(|extension| extension == "md"));
     files
         .map(|path| (path.clone(), fs::read_to_string(path).unwrap()))
         .collect()
@@ -33,7 +32,7 @@ fn documented_sessions_print_the_documented_output() {
     let mut found = Vec::new();
     for (path, text) in pages() {
         for steps in console_blocks(&text) {
-            run_steps(&steps, Expect::Output);
+            assert_steps(&steps, Expect::Output);
             found.push(path.clone());
         }
     }
@@ -49,7 +48,7 @@ fn documented_commands_succeed() {
     let mut found = Vec::new();
     for (path, text) in pages() {
         for steps in sh_blocks(&text) {
-            run_steps(&steps, Expect::Success);
+            assert_steps(&steps, Expect::Success);
             found.push(path.clone());
         }
     }
@@ -61,7 +60,7 @@ fn documented_commands_succeed() {
 }
 
 #[test]
-fn the_examples_of_the_help_succeed() {
+fn subcommand_help_examples_succeed() {
     let commands = [
         "lock",
         "unlock",
@@ -82,23 +81,23 @@ fn the_examples_of_the_help_succeed() {
         assert!(!steps.is_empty(), "{command} has no examples");
         assert!(
             help.contains("Exit codes: "),
-            "the exit codes of {command} are not documented"
+            "{command} does not document its exit codes"
         );
-        run_steps(&steps, Expect::Success);
+        assert_steps(&steps, Expect::Success);
     }
 }
 
 #[test]
-fn the_three_examples_of_the_main_help_succeed() {
+fn top_level_help_examples_succeed() {
     let help = CommandOutput::new(redlock(&["--help"]).output().unwrap()).stdout;
     let examples = help.lines().filter_map(|line| line.strip_prefix("  $ "));
     let steps: Vec<_> = examples.map(Step::new).collect();
     assert_eq!(steps.len(), 3);
-    run_steps(&steps, Expect::Success);
+    assert_steps(&steps, Expect::Success);
 }
 
 #[test]
-fn the_error_for_timeout_names_both_options_that_it_could_mean() {
+fn unknown_timeout_option_suggests_wait_and_node_timeout() {
     for line in [
         "run job --timeout 10s -- true",
         "--timeout=1s list",
@@ -114,7 +113,7 @@ fn the_error_for_timeout_names_both_options_that_it_could_mean() {
 }
 
 #[test]
-fn the_help_of_every_command_is_tested() {
+fn help_tests_cover_every_subcommand() {
     let help = CommandOutput::new(redlock(&["--help"]).output().unwrap()).stdout;
     let listed = help
         .split("Commands:")
@@ -156,12 +155,12 @@ fn completions_and_man_pages_describe_the_commands() {
         );
     }
     assert!(print(&["man"]).contains(".TH redlock 1"));
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("man-{}", std::process::id()));
-    assert_eq!(print(&["man", folder.to_str().unwrap()]), "");
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("man-{}", std::process::id()));
+    assert_eq!(print(&["man", dir.to_str().unwrap()]), "");
     assert!(
-        fs::read_to_string(folder.join("redlock-run.1"))
+        fs::read_to_string(dir.join("redlock-run.1"))
             .unwrap()
             .contains(r"once\-per")
     );
-    fs::remove_dir_all(folder).unwrap();
+    fs::remove_dir_all(dir).unwrap();
 }

@@ -1,4 +1,4 @@
-//! A server with answers that a test chooses.
+//! A fake Redis server with scripted replies.
 
 use std::{
     io::{Read, Write},
@@ -7,18 +7,18 @@ use std::{
     thread,
 };
 
-/// Returns the answer to a command, or `None` for no answer. The command is in capitals, with
-/// spaces between its arguments.
-type AnswerFn = fn(command: &str) -> Option<String>;
+/// Returns the reply to a command, or `None` to send nothing. The command is passed in uppercase,
+/// with its arguments separated by spaces.
+type Handler = fn(command: &str) -> Option<String>;
 
-/// A server that runs until the test program ends.
+/// A server that runs until the test process exits.
 pub(crate) struct FakeServer {
     port: u16,
     received: Arc<Mutex<Vec<String>>>,
 }
 
 impl FakeServer {
-    pub(crate) fn start(answer: AnswerFn) -> Self {
+    pub(crate) fn start(handler: Handler) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let received = Arc::<Mutex<Vec<String>>>::default();
@@ -26,7 +26,7 @@ impl FakeServer {
         thread::spawn(move || {
             for connection in listener.incoming() {
                 let received = Arc::clone(&shared);
-                thread::spawn(move || serve(connection.unwrap(), answer, &received));
+                thread::spawn(move || serve(connection.unwrap(), handler, &received));
             }
         });
         Self { port, received }
@@ -36,19 +36,19 @@ impl FakeServer {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
-    /// The commands received so far that contain this text.
-    pub(crate) fn received(&self, part: &str) -> Vec<String> {
+    /// Returns the commands received so far that contain `needle`.
+    pub(crate) fn received(&self, needle: &str) -> Vec<String> {
         let received = self.received.lock().unwrap();
         received
             .iter()
-            .filter(|command| command.contains(part))
+            .filter(|command| command.contains(needle))
             .cloned()
             .collect()
     }
 }
 
-/// Answers the commands of one connection until it is closed.
-fn serve(mut connection: TcpStream, answer: AnswerFn, received: &Mutex<Vec<String>>) {
+/// Serves a connection until it closes.
+fn serve(mut connection: TcpStream, handler: Handler, received: &Mutex<Vec<String>>) {
     let mut text = String::new();
     let mut buffer = [0; 4096];
     while let Ok(length @ 1..) = connection.read(&mut buffer) {
@@ -56,8 +56,8 @@ fn serve(mut connection: TcpStream, answer: AnswerFn, received: &Mutex<Vec<Strin
         while let Some((command, rest)) = parse_command(&text) {
             text = rest;
             received.lock().unwrap().push(command.clone());
-            if let Some(answer) = answer(&command)
-                && connection.write_all(answer.as_bytes()).is_err()
+            if let Some(reply) = handler(&command)
+                && connection.write_all(reply.as_bytes()).is_err()
             {
                 return;
             }

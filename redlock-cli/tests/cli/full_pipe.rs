@@ -1,4 +1,5 @@
-//! `run` while its standard error, or the input of its helper, is a full pipe.
+//! Tests that `run` doesn't block when its stderr or its watchdog's stdin is a full pipe, using
+//! real Redis servers.
 
 use std::{
     fs::{self, File},
@@ -21,16 +22,16 @@ use crate::{
 const JOB: &str = "echo $$; exec sleep 200";
 
 #[test]
-fn the_command_is_stopped_after_a_loss_and_a_late_reader_gets_all_messages() {
+fn lock_loss_stops_command_and_slow_reader_still_gets_messages() {
     let cli = TestCli::start();
     let mut command = cli.with_default_timeout(&["run", "a", "--ttl=3s", "--wait=30s", "--json"]);
     command.args(["--", "sh", "-c", JOB]);
-    let (mut running, mut log) = start_with_full_log(command);
+    let (mut running, mut log) = start_with_full_stderr(command);
     let group = running.next_line();
     for server in cli.servers.iter() {
         server.cmd::<()>(&["SET", "a", "another"]).unwrap();
     }
-    wait_until("the command has ended", || !is_alive(&group));
+    wait_until("the command has exited", || !is_alive(&group));
 
     let mut text = String::new();
     log.read_to_string(&mut text).unwrap();
@@ -45,11 +46,11 @@ fn the_command_is_stopped_after_a_loss_and_a_late_reader_gets_all_messages() {
 
 #[test]
 #[ignore = "slow"]
-fn redlock_exits_after_a_loss_although_its_log_is_never_read() {
+fn redlock_exits_after_lock_loss_even_if_stderr_is_never_read() {
     let cli = TestCli::start();
     let mut command = cli.with_default_timeout(&["run", "a", "--ttl=3s", "--wait=30s"]);
     command.args(["--", "sh", "-c", JOB]);
-    let (mut running, _log) = start_with_full_log(command);
+    let (mut running, _log) = start_with_full_stderr(command);
     running.next_line();
     for server in cli.servers.iter() {
         server.cmd::<()>(&["SET", "a", "another"]).unwrap();
@@ -60,13 +61,13 @@ fn redlock_exits_after_a_loss_although_its_log_is_never_read() {
 
 #[test]
 #[ignore = "slow"]
-fn sigterm_releases_the_lock_and_ends_redlock() {
+fn redlock_releases_lock_and_exits_on_sigterm() {
     let cli = TestCli::start();
-    // `redlock` reports that the command has exited with 0 after a signal.
+    // Exiting with 0 after a signal makes `redlock` write a notice to stderr.
     let script = "trap 'exit 0' TERM; exec 2>/dev/null; echo; while :; do sleep 0.01; done";
     let mut command = cli.command(&["run", "a", "--ttl=10m"]);
     command.args(["--", "sh", "-c", script]);
-    let (mut running, _log) = start_with_full_log(command);
+    let (mut running, _log) = start_with_full_stderr(command);
     running.next_line();
     running.signal(Signal::TERM);
     wait_until("redlock has exited", || state(running.id()) == Some('Z'));
@@ -76,15 +77,15 @@ fn sigterm_releases_the_lock_and_ends_redlock() {
 
 #[test]
 #[ignore = "slow"]
-fn the_command_is_stopped_after_a_notice_about_a_failing_node() {
+fn command_is_stopped_despite_blocked_node_failure_notice() {
     let cli = TestCli::start();
-    cli.servers[0].stop();
+    cli.servers[0].suspend();
     // The node is reported after a few seconds, long before the maximum hold time.
     let mut command = cli.with_default_timeout(&["run", "a", "--ttl=7s", "--max-hold=25s"]);
     command.args(["--grace=1s", "--wait=30s", "--", "sh", "-c", JOB]);
-    let (mut running, mut log) = start_with_full_log(command);
+    let (mut running, mut log) = start_with_full_stderr(command);
     let group = running.next_line();
-    wait_until("the command has ended", || !is_alive(&group));
+    wait_until("the command has exited", || !is_alive(&group));
 
     let mut text = String::new();
     log.read_to_string(&mut text).unwrap();
@@ -94,7 +95,7 @@ fn the_command_is_stopped_after_a_notice_about_a_failing_node() {
 }
 
 #[test]
-fn a_suspended_helper_delays_neither_a_signal_nor_the_release() {
+fn suspended_watchdog_does_not_block_signals_or_release() {
     let cli = TestCli::start();
     let script = "trap 'echo supervised' WINCH; echo $$; while :; do sleep 0.01; done";
     let args = ["run", "a", "--ttl=10m", "--", "sh", "-c", script];
@@ -105,11 +106,11 @@ fn a_suspended_helper_delays_neither_a_signal_nor_the_release() {
     assert_eq!(running.next_line(), "supervised");
     let id = running.id();
     let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children")).unwrap();
-    let helper = children.split_whitespace().find(|id| *id != command);
-    let helper = Pid::from_raw(helper.unwrap().parse().unwrap()).unwrap();
-    kill_process(helper, Signal::STOP).unwrap();
-    wait_until("the helper is suspended", || state(helper) == Some('T'));
-    let input = format!("/proc/{helper}/fd/0");
+    let watchdog = children.split_whitespace().find(|id| *id != command);
+    let watchdog = Pid::from_raw(watchdog.unwrap().parse().unwrap()).unwrap();
+    kill_process(watchdog, Signal::STOP).unwrap();
+    wait_until("the watchdog is suspended", || state(watchdog) == Some('T'));
+    let input = format!("/proc/{watchdog}/fd/0");
     fill(&mut File::options().write(true).open(input).unwrap());
 
     running.signal(Signal::TERM);
@@ -118,14 +119,14 @@ fn a_suspended_helper_delays_neither_a_signal_nor_the_release() {
     cli.assert_holder("a", None);
 }
 
-/// Starts a command whose standard error is a full pipe. Returns the other end of the pipe, too.
-fn start_with_full_log(mut command: Command) -> (RunningCommand, PipeReader) {
+/// Starts a command with a full pipe as its stderr, and returns it along with the pipe's read end.
+fn start_with_full_stderr(mut command: Command) -> (RunningCommand, PipeReader) {
     let (reader, mut writer) = pipe().unwrap();
     fill(&mut writer);
     (RunningCommand::with_stderr(&mut command, writer), reader)
 }
 
-/// Writes line breaks to a pipe until the next write would block.
+/// Writes newlines to a pipe until the next write would block.
 fn fill(pipe: &mut (impl Write + AsFd)) {
     ioctl_fionbio(&*pipe, true).unwrap();
     loop {

@@ -1,4 +1,5 @@
-//! Commands exit as soon as their result is known, even if one of three nodes hangs.
+//! Tests how long commands wait for unresponsive nodes, using suspended Redis servers. A command
+//! should exit promptly once its result is known, even if one of three nodes hangs.
 
 use std::{
     process::Command,
@@ -7,20 +8,20 @@ use std::{
 
 use crate::support::{RunningCommand, TestCli, wait_until};
 
-/// Runs a command with such a long node timeout that waiting for it would fail the test.
+/// Runs a command with a node timeout so long that waiting it out would fail the test.
 fn run(command: &mut Command) -> (Option<i32>, String) {
     RunningCommand::start(command.args(["--node-timeout", "2m"])).wait()
 }
 
 #[test]
-fn no_command_waits_for_a_server_that_hangs() {
+fn commands_do_not_wait_for_unresponsive_node() {
     let cli = TestCli::start();
-    cli.servers[2].stop();
+    cli.servers[2].suspend();
     let mut lock = cli.command(&["lock", "a", "10m", "--node-timeout", "2m", "--owner", "me"]);
     let mut lock = RunningCommand::start(&mut lock);
     let token = lock.next_line();
     assert_eq!(lock.wait(), (Some(0), String::new()));
-    // Retry, because the message omits the holder if a busy machine delays the nodes' answers.
+    // Retry, because the message omits the holder if the responses are delayed on a loaded machine.
     wait_until("the message shows the holder", || {
         let (code, stderr) = run(&mut cli.command(&["lock", "a", "10m"]));
         assert_eq!(code, Some(1), "{stderr}");
@@ -50,11 +51,11 @@ fn no_command_waits_for_a_server_that_hangs() {
     );
 }
 
-/// A slow machine only lengthens the commands, so it cannot fail this test.
+/// This only checks a lower bound, so it can't fail on a slow machine.
 #[test]
-fn commands_give_the_slowest_server_200_ms_before_they_exit() {
+fn commands_wait_200_ms_for_slowest_node_before_exiting() {
     let cli = TestCli::start();
-    cli.servers[2].stop();
+    cli.servers[2].suspend();
     let token = cli.lock("a", "10m");
     for args in [
         &["lock", "b", "10m"][..],
@@ -71,12 +72,12 @@ fn commands_give_the_slowest_server_200_ms_before_they_exit() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn no_command_waits_for_a_name_lookup_that_hangs() {
+fn commands_do_not_wait_for_hung_dns_lookup() {
     let cli = TestCli::start();
     let library =
         cli.compile_library("int pause(void); int getaddrinfo(void) { for (;;) pause(); }");
     let [first, second, _] = &cli.servers.urls()[..] else {
-        panic!("not three servers")
+        panic!("expected three servers")
     };
     for args in [&["lock", "a", "10m"][..], &["status", "a"]] {
         let mut command = cli.command(args);
@@ -89,12 +90,12 @@ fn no_command_waits_for_a_name_lookup_that_hangs() {
     }
 }
 
-/// A slow machine only lengthens the command, so it cannot fail this test.
+/// This only checks a lower bound, so it can't fail on a slow machine.
 #[test]
-fn connecting_may_take_three_seconds_despite_a_shorter_timeout() {
+fn connect_timeout_is_at_least_three_seconds() {
     let cli = TestCli::start();
     for server in cli.servers.iter() {
-        server.stop();
+        server.suspend();
     }
     let start = Instant::now();
     let output = cli.run(&["status", "a", "--node-timeout", "100ms"]);

@@ -1,4 +1,5 @@
-//! The defaults of `run --once-per`, and its mark after a loss.
+//! Tests the defaults for `run --once-per`, and whether a job is marked done after losing its lock,
+//! against a real server for each backend.
 
 use std::{
     fs,
@@ -17,30 +18,30 @@ use crate::{
 
 const NEXT_HOST: [&str; 6] = ["run", "job", "--once-per=2h", "--", "echo", "ran"];
 
-on_each_backend!(#[ignore = "slow"] sync a_restart_neither_stops_nor_repeats_a_command_and_the_other_host_is_silent);
-fn a_restart_neither_stops_nor_repeats_a_command_and_the_other_host_is_silent(kind: BackendKind) {
-    let store = kind.start_for_faults();
-    let (mut first, input) = start(&store.url(), &[], "echo; cat");
+on_each_backend!(#[ignore = "slow"] sync job_survives_server_restart_and_waiter_stays_quiet);
+fn job_survives_server_restart_and_waiter_stays_quiet(kind: BackendKind) {
+    let backend = kind.start_for_faults();
+    let (mut first, input) = start(&backend.url(), &[], "echo; cat");
     first.next_line();
-    let (mut second, _input) = start(&store.url(), &[], "exit 1");
-    store.kill();
+    let (mut second, _input) = start(&backend.url(), &[], "exit 1");
+    backend.kill();
     thread::sleep(Duration::from_secs(26));
-    store.restart();
-    // A wait is long after 30 s.
+    backend.restart();
+    // Get past the 30 s threshold for the "still waiting" notice.
     thread::sleep(Duration::from_secs(6));
     drop(input);
     for (code, stderr) in [first.wait(), second.wait()] {
         assert_eq!(code, Some(0), "{stderr}");
-        let is_about_the_node =
+        let is_node_health_notice =
             |line: &str| line.contains("failing") || line.contains("recovered after");
-        assert!(stderr.lines().all(is_about_the_node), "{stderr}");
+        assert!(stderr.lines().all(is_node_health_notice), "{stderr}");
     }
 }
 
-on_each_backend!(#[ignore = "slow"] sync a_command_that_has_succeeded_before_the_loss_is_noticed_is_not_repeated);
-fn a_command_that_has_succeeded_before_the_loss_is_noticed_is_not_repeated(kind: BackendKind) {
-    let store = kind.start();
-    let url = store.url();
+on_each_backend!(#[ignore = "slow"] sync job_that_succeeds_before_loss_is_detected_is_not_rerun);
+fn job_that_succeeds_before_loss_is_detected_is_not_rerun(kind: BackendKind) {
+    let backend = kind.start();
+    let url = backend.url();
     let (mut frozen, input) = start(&url, &["--ttl=5s"], "echo $$; cat");
     let stat = format!("/proc/{}/stat", frozen.next_line());
     frozen.signal(Signal::STOP);
@@ -55,21 +56,21 @@ fn a_command_that_has_succeeded_before_the_loss_is_noticed_is_not_repeated(kind:
     assert_eq!(run(&url, &NEXT_HOST, 0).stdout, "");
 }
 
-on_each_backend!(#[ignore = "slow"] sync a_command_that_exits_with_0_when_it_is_stopped_is_repeated);
-fn a_command_that_exits_with_0_when_it_is_stopped_is_repeated(kind: BackendKind) {
-    let store = kind.start();
-    let url = store.url();
-    // The default TTL must fit this limit.
+on_each_backend!(#[ignore = "slow"] sync stopped_job_is_rerun_even_if_it_exits_zero);
+fn stopped_job_is_rerun_even_if_it_exits_zero(kind: BackendKind) {
+    let backend = kind.start();
+    let url = backend.url();
+    // The default TTL has to shrink to fit within `--max-hold`.
     let (mut stopped, _input) = start(&url, &["--max-hold=5s"], "trap 'exit 0' TERM; cat");
     let (code, stderr) = stopped.wait();
     assert_eq!(code, Some(76), "{stderr}");
     assert_eq!(run(&url, &NEXT_HOST, 0).stdout, "ran\n");
 }
 
-on_each_backend!(#[ignore = "slow"] sync a_start_waits_for_its_period_plus_its_ttl_and_names_the_holder);
-fn a_start_waits_for_its_period_plus_its_ttl_and_names_the_holder(kind: BackendKind) {
-    let store = kind.start();
-    let url = store.url();
+on_each_backend!(#[ignore = "slow"] sync wait_times_out_after_period_plus_ttl_and_names_holder);
+fn wait_times_out_after_period_plus_ttl_and_names_holder(kind: BackendKind) {
+    let backend = kind.start();
+    let url = backend.url();
     run(&url, &["lock", "job", "10m", "--owner=web-3"], 0);
     let mut command = isolated(&["run", "job", "--once-per=1s", "--ttl=5s", "--", "true"]);
     let (code, stderr) = RunningCommand::start(command.env("REDLOCK_NODES", url)).wait();
@@ -82,23 +83,23 @@ fn a_start_waits_for_its_period_plus_its_ttl_and_names_the_holder(kind: BackendK
 
 #[test]
 #[ignore = "slow"]
-fn a_waiting_command_opens_one_connection_to_postgres() {
+fn waiting_command_opens_one_postgres_connection() {
     let options = PostgresOptions::new().set("log_connections", "on");
     let server = options.start().unwrap();
-    let logins = || server.log().matches("connection authorized").count();
+    let connections = || server.log().matches("connection authorized").count();
     run(&server.url(), &["lock", "job", "10m"], 0);
     for (command, code) in [
         ("run job --once-per=2h --wait=4s -- true", 75),
         ("run job --wait=4s -- true", 75),
         ("lock job 10m --wait=4s", 1),
     ] {
-        let before = logins();
+        let before = connections();
         run(&server.url(), &Vec::from_iter(command.split(' ')), code);
-        assert_eq!(logins() - before, 1, "{command}");
+        assert_eq!(connections() - before, 1, "{command}");
     }
 }
 
-/// Starts a job with a window of an hour. Returns the standard input of its script, too.
+/// Starts a job with a one-hour window, and returns it along with the script's stdin.
 fn start(url: &str, options: &[&str], script: &str) -> (RunningCommand, PipeWriter) {
     let (stdin, input) = io::pipe().unwrap();
     let mut command = isolated(&["run", "job", "--once-per=2h"]);

@@ -1,4 +1,5 @@
-//! A key prefix means the same as a name that begins with it, in programs and in the command.
+//! Verifies that setting a key prefix is equivalent to prepending it to the name, in both the
+//! library and the CLI. Runs against a real server for each backend, and against Redis Cluster.
 
 use std::{future::pending, time::Duration};
 
@@ -14,9 +15,9 @@ use redlocks_tests::{
     server::{Cluster, Server},
 };
 
-use crate::{incidents::until_shown, support::LONG};
+use crate::{incidents::wait_for_output, support::TEST_TIMEOUT};
 
-/// Prefixes and names. In a cluster, their braces decide the slot.
+/// Prefix and name pairs. In Redis Cluster, the braces determine the hash slot.
 const CASES: [(&str, &str); 6] = [
     ("app:", "s"),
     ("{app}:", "s"),
@@ -26,17 +27,17 @@ const CASES: [(&str, &str); 6] = [
     ("{a}{b", "}s"),
 ];
 
-on_each_backend!(each_recipe_is_shared_with_the_full_name);
-async fn each_recipe_is_shared_with_the_full_name(kind: BackendKind) {
-    let store = kind.start();
-    share_recipes(&store.url()).await;
+on_each_backend!(prefix_is_equivalent_to_full_name_for_every_recipe);
+async fn prefix_is_equivalent_to_full_name_for_every_recipe(kind: BackendKind) {
+    let backend = kind.start();
+    assert_recipes_are_shared(&backend.url()).await;
 }
 
 on_each_backend!(commands_find_each_recipe_with_and_without_the_prefix);
 async fn commands_find_each_recipe_with_and_without_the_prefix(kind: BackendKind) {
-    let store = kind.start();
-    show_and_reset_permits(&store.url(), CASES[0]).await;
-    show_and_reset_recipes(&store.url()).await;
+    let backend = kind.start();
+    assert_shows_and_resets_permits(&backend.url(), CASES[0]).await;
+    assert_shows_and_resets_recipes(&backend.url()).await;
 }
 
 #[tokio::test]
@@ -44,38 +45,38 @@ async fn commands_find_each_recipe_with_and_without_the_prefix(kind: BackendKind
 async fn recipes_and_commands_use_the_full_name_in_a_cluster() {
     let cluster = Cluster::start().unwrap();
     let url = format!("redis-cluster://127.0.0.1:{}", cluster[0].port());
-    share_recipes(&url).await;
+    assert_recipes_are_shared(&url).await;
     for case in CASES {
-        show_and_reset_permits(&url, case).await;
+        assert_shows_and_resets_permits(&url, case).await;
     }
-    show_and_reset_recipes(&url).await;
+    assert_shows_and_resets_recipes(&url).await;
 }
 
-async fn share_recipes(url: &str) {
+async fn assert_recipes_are_shared(url: &str) {
     let cache_server = Server::start().unwrap();
     let cache = RedisCache::open(cache_server.url()).unwrap();
-    let plain = host(url, "");
+    let plain = open_client(url, "");
     for (prefix, name) in CASES {
-        let app = host(url, prefix);
+        let app = open_client(url, prefix);
         let full = format!("{prefix}{name}");
-        let [short, full] = [name, &full].map(|name| move |rest: &str| format!("{name}{rest}"));
-        let mut shared = share_locks(&app, &short, &plain, &full).await;
-        shared.extend(share_jobs(&app, &short, &plain, &full).await);
-        shared.extend(share_value(&cache, &app, &short("v"), &plain, &full("v")).await);
+        let [short, full] = [name, &full].map(|name| move |suffix: &str| format!("{name}{suffix}"));
+        let mut shared = probe_locks(&app, &short, &plain, &full).await;
+        shared.extend(probe_jobs_and_leader(&app, &short, &plain, &full).await);
+        shared.extend(probe_cached_value(&cache, &app, &short("v"), &plain, &full("v")).await);
         shared.retain(|(_, is_shared)| !is_shared);
         assert_eq!(shared, [], "{prefix:?} and {name:?} on {url}");
     }
 }
 
-/// Completes the name of a recipe.
-type Name<'a> = &'a dyn Fn(&str) -> String;
+/// Builds a resource name from a suffix.
+type NameFn<'a> = &'a dyn Fn(&str) -> String;
 
-/// For each kind of lock, whether `app` excludes `plain`.
-async fn share_locks(
+/// Returns whether `app` excludes `plain`, for each kind of lock.
+async fn probe_locks(
     app: &Redlock,
-    short: Name<'_>,
+    short: NameFn<'_>,
     plain: &Redlock,
-    full: Name<'_>,
+    full: NameFn<'_>,
 ) -> Vec<(&'static str, bool)> {
     let _lock = app.lock(short("l")).fenced().await.unwrap();
     let _set = app.lock_all(["{t}a", "{t}b"].map(short)).await.unwrap();
@@ -83,7 +84,7 @@ async fn share_locks(
     let _permit = app.semaphore(short("p"), 1).acquire().await.unwrap();
     let _writer = app.rw_lock(short("w")).write().await.unwrap();
     let _reader = app.rw_lock(short("r")).read().await.unwrap();
-    let tries = [
+    let attempts = [
         ("lock", plain.lock(full("l")).try_acquire().await),
         ("set", plain.lock(full("{t}b")).try_acquire().await),
         ("reentrant", plain.lock(full("e")).try_acquire().await),
@@ -91,22 +92,22 @@ async fn share_locks(
         ("writer", plain.rw_lock(full("w")).try_write().await),
         ("reader", plain.rw_lock(full("r")).try_write().await),
     ];
-    let is_excluded = tries.map(|(kind, guard)| (kind, guard.unwrap().is_none()));
+    let is_excluded = attempts.map(|(kind, guard)| (kind, guard.unwrap().is_none()));
     is_excluded.into()
 }
 
-/// Whether `plain` sees the finished jobs and the leader of `app`.
-async fn share_jobs(
+/// Returns whether `plain` sees `app`'s completed jobs and its leadership.
+async fn probe_jobs_and_leader(
     app: &Redlock,
-    short: Name<'_>,
+    short: NameFn<'_>,
     plain: &Redlock,
-    full: Name<'_>,
+    full: NameFn<'_>,
 ) -> [(&'static str, bool); 3] {
-    let jobs = |host: &Redlock, name: Name<'_>| {
-        let period = 100 * LONG;
+    let jobs = |client: &Redlock, name: NameFn<'_>| {
+        let period = 100 * TEST_TIMEOUT;
         [
-            host.once(name("o"), "monday", period),
-            host.once_per_tick(name("d"), period),
+            client.once(name("o"), "monday", period),
+            client.once_per_tick(name("d"), period),
         ]
     };
     for job in jobs(app, short) {
@@ -125,7 +126,7 @@ async fn share_jobs(
         plain.leader(full("c")).current_leader().await.unwrap()
     };
     let leader = tokio::select! {
-        result = lead => panic!("the election has ended: {result:?}"),
+        result = lead => panic!("the election stopped unexpectedly: {result:?}"),
         leader = observe => leader,
     };
     [
@@ -135,77 +136,80 @@ async fn share_jobs(
     ]
 }
 
-/// Whether `plain` waits while `app` computes a value, and then reads that value.
-async fn share_value(
+/// Returns whether `plain` is locked out while `app` computes a value, and whether it can read the
+/// value afterward.
+async fn probe_cached_value(
     cache: &dyn Cache,
     app: &Redlock,
     short: &str,
     plain: &Redlock,
     full: &str,
 ) -> [(&'static str, bool); 2] {
-    let request = |host: &Redlock, key: &str| {
-        let request = host.get_or_compute(cache, key, 10 * LONG);
-        request.cache_timeout(LONG)
+    let request = |client: &Redlock, key: &str| {
+        let request = client.get_or_compute(cache, key, 10 * TEST_TIMEOUT);
+        request.cache_timeout(TEST_TIMEOUT)
     };
     let read = async || {
         let request = request(plain, full).timeout(Duration::ZERO);
         request.run(async || Err::<String, _>("computed")).await
     };
-    let mut has_waited = false;
+    let mut was_locked_out = false;
     let compute = async || {
-        has_waited = matches!(read().await, Err(ComputeError::Lock(_)));
+        was_locked_out = matches!(read().await, Err(ComputeError::Lock(_)));
         Ok::<_, Error>("value".to_owned())
     };
     request(app, short).run(compute).await.unwrap();
     [
-        ("computation", has_waited),
+        ("computation", was_locked_out),
         ("cached value", read().await.is_ok()),
     ]
 }
 
-/// The program has the prefix and the command has the full name, and then the other way round.
-async fn show_and_reset_permits(url: &str, (prefix, name): (&str, &str)) {
+/// Asserts that the CLI can show and reset a semaphore when the application uses the prefix and the
+/// CLI uses the full name, and vice versa.
+async fn assert_shows_and_resets_permits(url: &str, (prefix, name): (&str, &str)) {
     let urls = [url.to_owned()];
     let full = format!("{prefix}{name}");
     let [with, without] = [(prefix, name), ("", full.as_str())];
-    for ((host_prefix, host_name), (prefix, name)) in [(with, without), (without, with)] {
-        let shows = async |command, text| {
-            until_shown(&urls, &[command, name, "--key-prefix", prefix], text).await;
+    for ((client_prefix, client_name), (prefix, name)) in [(with, without), (without, with)] {
+        let assert_shows = async |command, text| {
+            wait_for_output(&urls, &[command, name, "--key-prefix", prefix], text).await;
         };
-        let [holder, waiter] = [(); 2].map(|()| host(url, host_prefix).semaphore(host_name, 1));
+        let [holder, waiter] =
+            [(); 2].map(|()| open_client(url, client_prefix).semaphore(client_name, 1));
         let _permit = holder.acquire().await.unwrap();
         let waiter = tokio::spawn(async move { waiter.acquire().await });
         for command in ["list", "status"] {
-            shows(command, "1 permit held, 1 process waiting").await;
+            assert_shows(command, "1 permit held, 1 process waiting").await;
         }
-        shows("reset", "removed every holder's lock").await;
+        assert_shows("reset", "removed every holder's lock").await;
         let permit = waiter.await.unwrap().unwrap();
         assert!(permit.release().await.is_released());
     }
 }
 
-/// The same for all other recipes.
-async fn show_and_reset_recipes(url: &str) {
+/// Does the same as [`assert_shows_and_resets_permits`] for all other recipes.
+async fn assert_shows_and_resets_recipes(url: &str) {
     let urls = [url.to_owned()];
     let [with, without] = [("app:", "s"), ("", "app:s")];
-    for ((host_prefix, host_name), (prefix, name)) in [(with, without), (without, with)] {
-        let host = host(url, host_prefix);
-        let stem = format!("{host_name}:");
+    for ((client_prefix, client_name), (prefix, name)) in [(with, without), (without, with)] {
+        let client = open_client(url, client_prefix);
+        let stem = format!("{client_name}:");
         let commands = async {
             for recipe in RECIPES {
-                show_and_reset_recipe(&urls, prefix, name, recipe).await;
+                assert_shows_and_resets_recipe(&urls, prefix, name, recipe).await;
             }
-            let left: Vec<_> = host.list(&stem).unwrap().collect().await;
-            assert!(left.is_empty(), "{left:?}");
+            let remaining: Vec<_> = client.list(&stem).unwrap().collect().await;
+            assert!(remaining.is_empty(), "{remaining:?}");
         };
         tokio::select! {
-            () = hold_each_recipe(&host, &stem) => panic!("a recipe has ended"),
+            () = hold_each_recipe(&client, &stem) => panic!("a recipe finished unexpectedly"),
             () = commands => {}
         }
     }
 }
 
-/// The ends of the names in [`hold_each_recipe`], and the states that the command shows.
+/// The name suffixes used by [`hold_each_recipe`], each with the state that the CLI should show.
 const RECIPES: [(&str, &str); 10] = [
     ("leader", "held"),
     ("value", "being computed"),
@@ -221,61 +225,64 @@ const RECIPES: [(&str, &str); 10] = [
 
 const JOB_IS_DONE: &str = "last run succeeded";
 
-/// Keeps a key of each recipe until the future is dropped.
-async fn hold_each_recipe(host: &Redlock, stem: &str) {
-    let name = |end: &str| format!("{stem}{end}");
-    let _lock = host.lock(name("lock")).fenced().await.unwrap();
-    let _set = host.lock_all(["{t}a", "{t}b"].map(name)).await.unwrap();
-    let _reentrant = host
+/// Holds one instance of each recipe until the future is dropped.
+async fn hold_each_recipe(client: &Redlock, stem: &str) {
+    let name = |suffix: &str| format!("{stem}{suffix}");
+    let _lock = client.lock(name("lock")).fenced().await.unwrap();
+    let _set = client.lock_all(["{t}a", "{t}b"].map(name)).await.unwrap();
+    let _reentrant = client
         .lock(name("reentrant"))
         .reentrant()
         .acquire()
         .await
         .unwrap();
-    let _writer = host.rw_lock(name("writer")).write().await.unwrap();
-    let _reader = host.rw_lock(name("reader")).read().await.unwrap();
-    // This tick ends like the name of a gate.
-    let once = host.once(name("tick"), "{a}gate", 100 * LONG);
-    for job in [once, host.once_per_tick(name("period"), 100 * LONG)] {
+    let _writer = client.rw_lock(name("writer")).write().await.unwrap();
+    let _reader = client.rw_lock(name("reader")).read().await.unwrap();
+    // This tick deliberately has the same suffix as a gate key.
+    let once = client.once(name("tick"), "{a}gate", 100 * TEST_TIMEOUT);
+    for job in [
+        once,
+        client.once_per_tick(name("period"), 100 * TEST_TIMEOUT),
+    ] {
         job.run(async |_| ()).await.unwrap().unwrap();
     }
     let cache_server = Server::start().unwrap();
     let cache = RedisCache::open(cache_server.url()).unwrap();
-    let value = host
-        .get_or_compute(&cache, name("value"), LONG)
-        .cache_timeout(LONG);
-    let election = host.leader(name("leader"));
+    let value = client
+        .get_or_compute(&cache, name("value"), TEST_TIMEOUT)
+        .cache_timeout(TEST_TIMEOUT);
+    let election = client.leader(name("leader"));
     tokio::select! {
         _ = value.run(async || pending::<Result<String, Error>>().await) => {}
         _ = election.run(async |_| pending().await) => {}
     }
 }
 
-async fn show_and_reset_recipe(
+async fn assert_shows_and_resets_recipe(
     urls: &[String],
     prefix: &str,
     name: &str,
-    (end, state): (&str, &str),
+    (suffix, state): (&str, &str),
 ) {
-    let name = format!("{name}:{end}");
-    let shows = async |command: &[&str], text| {
+    let name = format!("{name}:{suffix}");
+    let assert_shows = async |command: &[&str], text| {
         let args = [command, &[&name, "--key-prefix", prefix]].concat();
-        until_shown(urls, &args, text).await
+        wait_for_output(urls, &args, text).await
     };
-    let list = shows(&["list"], state).await;
+    let list = assert_shows(&["list"], state).await;
     assert!(list.starts_with(&format!("{name}\t")), "{list}");
     assert_eq!(list.lines().count(), 1, "{list}");
-    shows(&["status"], state).await;
+    assert_shows(&["status"], state).await;
     if state == JOB_IS_DONE {
-        shows(&["reset", "--last-run"], "can run again").await;
+        assert_shows(&["reset", "--last-run"], "can run again").await;
     } else {
-        shows(&["reset"], "removed").await;
+        assert_shows(&["reset"], "removed").await;
     }
 }
 
-/// A client that loses no lock if the machine is busy.
-fn host(url: &str, prefix: &str) -> Redlock {
+/// Returns a client with timeouts long enough to keep its locks on a loaded machine.
+fn open_client(url: &str, prefix: &str) -> Redlock {
     let builder = redlocks::builder(url).unwrap().key_prefix(prefix);
-    let builder = builder.ttl(10 * LONG).node_timeout(LONG);
-    builder.timeout(LONG).build().unwrap()
+    let builder = builder.ttl(10 * TEST_TIMEOUT).node_timeout(TEST_TIMEOUT);
+    builder.timeout(TEST_TIMEOUT).build().unwrap()
 }

@@ -1,4 +1,4 @@
-//! `lock`, `unlock` and `extend`.
+//! Tests `lock`, `unlock` and `extend` against real Redis servers.
 
 use std::{fs, io::Write, process::Stdio, time::Duration};
 
@@ -28,7 +28,7 @@ fn commands_work_with_the_default_timeout() {
 }
 
 #[test]
-fn lock_prints_the_token_that_unlocks() {
+fn lock_prints_token_that_unlock_accepts() {
     let cli = TestCli::start();
     let token = cli.lock("a", "10s");
     assert!(
@@ -36,8 +36,8 @@ fn lock_prints_the_token_that_unlocks() {
         "{token}"
     );
     cli.assert_holder("a", Some(&token));
-    let another = cli.run(&["unlock", "a", "wrong"]);
-    assert_eq!(another.code, Some(1), "{another:?}");
+    let wrong_token = cli.run(&["unlock", "a", "wrong"]);
+    assert_eq!(wrong_token.code, Some(1), "{wrong_token:?}");
     cli.assert_holder("a", Some(&token));
     let done = cli.run(&["unlock", "a", &token]);
     assert_eq!((done.code, &*done.stdout, &*done.stderr), (Some(0), "", ""));
@@ -46,14 +46,14 @@ fn lock_prints_the_token_that_unlocks() {
     assert_eq!(
         again.code,
         Some(1),
-        "a lock that is not held cannot be released: {again:?}"
+        "unlocking twice should fail: {again:?}"
     );
     assert!(again.stderr.contains("was not held"), "{again:?}");
     assert!(!again.stderr.contains(&token), "{again:?}");
 }
 
 #[test]
-fn a_held_lock_is_acquired_only_by_waiting() {
+fn contended_lock_is_acquired_only_by_waiting() {
     let cli = TestCli::start();
     let token = cli.lock("a", "60s");
     let refused = cli.run(&["lock", "a", "10s"]);
@@ -93,12 +93,12 @@ fn extend_never_shortens_a_lock() {
     assert_eq!(
         cli.holders("b"),
         vec![None; 3],
-        "extending a free lock does not acquire it"
+        "extending a free lock should not acquire it"
     );
 }
 
 #[test]
-fn a_token_is_read_from_a_variable_or_standard_input() {
+fn token_is_read_from_env_or_stdin() {
     let cli = TestCli::start();
     let token = cli.lock("a", "60s");
     let extended = cli
@@ -118,11 +118,11 @@ fn a_token_is_read_from_a_variable_or_standard_input() {
 }
 
 #[test]
-fn a_token_on_standard_input_may_contain_any_bytes() {
+fn token_from_stdin_preserves_whitespace() {
     let cli = TestCli::start();
     let token = " a\n\tb \r\n";
-    for end in ["", "\n"] {
-        let token = if end.is_empty() {
+    for terminator in ["", "\n"] {
+        let token = if terminator.is_empty() {
             token.trim_end_matches('\n')
         } else {
             token
@@ -133,7 +133,7 @@ fn a_token_on_standard_input_may_contain_any_bytes() {
                 .unwrap();
         }
         let (input, mut writer) = std::io::pipe().unwrap();
-        write!(writer, "{token}{end}").unwrap();
+        write!(writer, "{token}{terminator}").unwrap();
         drop(writer);
         let output = cli
             .command(&["unlock", "a", "-"])
@@ -143,13 +143,13 @@ fn a_token_on_standard_input_may_contain_any_bytes() {
         assert_eq!(
             output.status.code(),
             Some(0),
-            "{token:?} {end:?} {output:?}"
+            "{token:?} {terminator:?} {output:?}"
         );
     }
 }
 
 #[test]
-fn json_contains_names_without_control_characters() {
+fn json_escapes_control_characters_in_names() {
     let cli = TestCli::start();
     let name = "a\u{1b}[2J\u{7f}\u{9b}2Jb";
     for args in [
@@ -203,7 +203,7 @@ fn json_output_is_one_object() {
 }
 
 #[test]
-fn without_a_majority_of_nodes_the_exit_code_is_3() {
+fn no_quorum_exits_with_code_3() {
     let mut cli = TestCli::start();
     cli.servers[0].kill();
     let token = cli.lock("a", "60s");
@@ -225,12 +225,17 @@ fn without_a_majority_of_nodes_the_exit_code_is_3() {
 }
 
 #[test]
-fn a_hanging_node_is_awaited_only_until_the_timeout() {
+fn node_timeout_limits_wait_for_unresponsive_node() {
     let cli = TestCli::start();
-    let silent = FakeServer::start(&cli.servers[0]).unwrap();
-    silent.set_reply("SET", FakeReply::NoReply);
+    let unresponsive = FakeServer::start(&cli.servers[0]).unwrap();
+    unresponsive.set_reply("SET", FakeReply::NoReply);
     let mut command = redlock(&["lock", "a", "10s", "--node-timeout", "123ms"]);
-    let output = CommandOutput::new(command.env("REDLOCK_NODES", silent.url()).output().unwrap());
+    let output = CommandOutput::new(
+        command
+            .env("REDLOCK_NODES", unresponsive.url())
+            .output()
+            .unwrap(),
+    );
     assert_eq!(output.code, Some(3), "{output:?}");
     assert!(
         output.stderr.contains("timed out after 123 ms"),
@@ -288,7 +293,7 @@ fn invalid_arguments_are_usage_errors() {
         assert!(output.stderr.contains(expected), "{args:?} {output:?}");
         assert!(
             !output.stderr.contains("hush"),
-            "the password is printed: {output:?}"
+            "the password was leaked: {output:?}"
         );
     }
     let none = CommandOutput::new(redlock(&["lock", "a", "10s"]).output().unwrap());
@@ -298,7 +303,7 @@ fn invalid_arguments_are_usage_errors() {
 
 #[cfg(unix)]
 #[test]
-fn node_urls_that_are_not_utf8_are_reported() {
+fn non_utf8_node_urls_are_rejected() {
     use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
     let nodes = OsStr::from_bytes(b"redis://:p\xff@h");
     let output = redlock(&["lock", "a", "10s"])
@@ -314,7 +319,7 @@ fn node_urls_that_are_not_utf8_are_reported() {
 }
 
 #[test]
-fn a_mistyped_scheme_gets_the_same_answer_as_in_a_program() {
+fn mistyped_scheme_gives_same_error_as_library() {
     let url = "postgress://app:secret@db/shop";
     let expected = redlocks::open(url).unwrap_err().to_string();
     assert!(expected.contains("postgres://"), "{expected}");
@@ -334,18 +339,18 @@ fn passwords_are_never_printed() {
         &["lock", "--help"],
     ] {
         let output = CommandOutput::new(redlock(args).env("REDLOCK_NODES", &url).output().unwrap());
-        let shown = format!("{output:?}");
-        assert!(!shown.contains("secret"), "{shown}");
+        let printed = format!("{output:?}");
+        assert!(!printed.contains("secret"), "{printed}");
     }
 }
 
 #[test]
-fn servers_can_use_tls() {
+fn tls_requires_trusted_certificate() {
     let cli = TestCli {
         servers: Servers::with(3, &Options::new().tls().persistent()).unwrap(),
     };
-    let distrusted = cli.run(&["lock", "a", "60s"]);
-    assert_eq!(distrusted.code, Some(3), "{distrusted:?}");
+    let untrusted = cli.run(&["lock", "a", "60s"]);
+    assert_eq!(untrusted.code, Some(3), "{untrusted:?}");
     let certificate = |server: &Server| fs::read_to_string(server.certificate().unwrap()).unwrap();
     let trusted = cli.servers[0].dir().join("trusted.pem");
     fs::write(
@@ -374,7 +379,7 @@ fn servers_can_use_tls() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_lock_is_released_if_its_token_cannot_be_printed() {
+fn lock_is_released_if_token_cannot_be_printed() {
     let cli = TestCli::start();
     let full = fs::OpenOptions::new()
         .write(true)
@@ -396,7 +401,7 @@ fn a_lock_is_released_if_its_token_cannot_be_printed() {
 
 #[cfg(unix)]
 #[test]
-fn an_interrupted_waiter_acquires_nothing() {
+fn interrupted_waiter_acquires_nothing() {
     let cli = TestCli::start();
     let token = cli.lock("a", "60s");
     let waiter =
@@ -409,14 +414,18 @@ fn an_interrupted_waiter_acquires_nothing() {
 
 #[cfg(unix)]
 #[test]
-fn an_interrupted_acquire_is_released() {
+fn interrupted_acquire_releases_partial_lock() {
     let cli = TestCli::start();
-    // Two of the three servers never answer, so the acquire sets one key but cannot complete.
-    let silent = [1, 2].map(|index| FakeServer::start(&cli.servers[index]).unwrap());
-    silent
+    // Two of the three servers never reply, so the attempt sets one key but can't reach a quorum.
+    let unresponsive = [1, 2].map(|index| FakeServer::start(&cli.servers[index]).unwrap());
+    unresponsive
         .iter()
         .for_each(|fake| fake.set_reply("SET", FakeReply::NoReply));
-    let urls = [cli.servers[0].url(), silent[0].url(), silent[1].url()];
+    let urls = [
+        cli.servers[0].url(),
+        unresponsive[0].url(),
+        unresponsive[1].url(),
+    ];
     let mut command = redlock(&["lock", "a", "10m", "--wait", "2m", "--node-timeout", "2m"]);
     let mut waiter = RunningCommand::start(command.env("REDLOCK_NODES", urls.join(" ")));
     let has_key = || {
@@ -432,7 +441,7 @@ fn an_interrupted_acquire_is_released() {
     wait_until("the key is released", || !has_key());
 }
 
-/// Waits until each server has a client that waits for a lock.
+/// Waits until a waiter has subscribed on every server.
 pub(crate) fn wait_for_subscriber(cli: &TestCli) {
     wait_until("each server has a subscriber", || {
         let has_subscriber = |server: &Server| {

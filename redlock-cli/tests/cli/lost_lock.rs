@@ -1,4 +1,5 @@
-//! `run` after the lock was lost.
+//! Tests that `run` stops the command and reports the loss when it loses its lock, using real Redis
+//! servers.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -12,29 +13,30 @@ use rustix::process::Signal;
 
 use crate::{
     run::is_alive,
-    support::{LONG, RunningCommand, TestCli, wait_until},
+    support::{RunningCommand, TEST_TIMEOUT, TestCli, wait_until},
 };
 
-/// A shell that ignores SIGTERM and prints its process id, with a child that ignores SIGTERM, too.
-const STUBBORN: &str = "trap '' TERM; echo $$; (for n in $(seq 200); do sleep 1; done) & \
+/// A script that prints its PID and starts a child. Both processes ignore SIGTERM.
+const IGNORE_SIGTERM: &str = "trap '' TERM; echo $$; (for n in $(seq 200); do sleep 1; done) & \
                         for n in $(seq 200); do sleep 1; done";
 
 #[test]
-fn the_command_has_ended_before_the_lock_expires() {
-    nothing_is_left_when_the_ttl_ends(3);
+fn command_is_killed_before_lock_expires() {
+    assert_killed_before_expiry(3);
 }
 
 #[test]
 #[ignore = "slow"]
-fn twenty_commands_have_ended_before_their_locks_expire() {
-    nothing_is_left_when_the_ttl_ends(20);
+fn twenty_commands_are_killed_before_their_locks_expire() {
+    assert_killed_before_expiry(20);
 }
 
-/// Stops all servers, so that no lock is renewed.
+/// Suspends every server to block renewals, then asserts that all `count` commands are gone before
+/// their locks expire.
 ///
-/// The commands are killed half a second before the TTL expires. No setting widens that margin, and
-/// a kill takes a few milliseconds.
-fn nothing_is_left_when_the_ttl_ends(count: usize) {
+/// The commands are killed half a second before the TTL expires. That margin can't be increased,
+/// but a kill only takes a few milliseconds.
+fn assert_killed_before_expiry(count: usize) {
     // Declared first so that the servers are dropped first, which makes the commands of a
     // failed trial exit.
     let mut trials: Vec<Trial> = Vec::new();
@@ -49,20 +51,23 @@ fn nothing_is_left_when_the_ttl_ends(count: usize) {
         .map(|server| expiries(server, &trials))
         .collect();
     for (index, trial) in trials.iter_mut().enumerate() {
-        let mut ends: Vec<_> = expiries.iter().map(|of_server| of_server[index]).collect();
-        // The lock loses its majority when two of the three keys have expired.
-        ends.sort();
-        trial.end = ends[1];
+        let mut key_expiries: Vec<_> = expiries
+            .iter()
+            .map(|per_server| per_server[index])
+            .collect();
+        // The lock loses its quorum once two of the three keys have expired.
+        key_expiries.sort();
+        trial.expires_at = key_expiries[1];
     }
-    cli.stop_servers();
-    while trials.iter().any(|trial| trial.gone.is_none()) {
-        for trial in trials.iter_mut().filter(|trial| trial.gone.is_none()) {
+    cli.suspend_servers();
+    while trials.iter().any(|trial| trial.exited_at.is_none()) {
+        for trial in trials.iter_mut().filter(|trial| trial.exited_at.is_none()) {
             assert!(
-                trial.end.elapsed() < LONG,
-                "the command of {} is still running",
+                trial.expires_at.elapsed() < TEST_TIMEOUT,
+                "the command for {} is still running",
                 trial.name
             );
-            trial.gone = (!is_alive(&trial.group)).then(Instant::now);
+            trial.exited_at = (!is_alive(&trial.group)).then(Instant::now);
         }
         thread::sleep(Duration::from_millis(1));
     }
@@ -71,11 +76,11 @@ fn nothing_is_left_when_the_ttl_ends(count: usize) {
         assert_eq!(code, Some(76), "{stderr}");
         assert!(stderr.contains("lost"), "{stderr}");
     }
-    let late = |trial: &Trial| trial.gone?.checked_duration_since(trial.end);
+    let late = |trial: &Trial| trial.exited_at?.checked_duration_since(trial.expires_at);
     let late: Vec<_> = trials.iter().filter_map(late).collect();
     assert!(
         late.is_empty(),
-        "{} of {count} commands were late by {late:?}",
+        "{} of {count} commands outlived their locks by {late:?}",
         late.len()
     );
 }
@@ -86,9 +91,9 @@ struct Trial {
     running: RunningCommand,
     group: String,
     /// When another client could acquire the lock.
-    end: Instant,
-    /// When the last process of the command has ended.
-    gone: Option<Instant>,
+    expires_at: Instant,
+    /// When the command's last process exited.
+    exited_at: Option<Instant>,
 }
 
 impl Trial {
@@ -97,7 +102,7 @@ impl Trial {
         let millis = 2500 + 50 * trial as u64;
         let ttl = format!("{millis}ms");
         let mut command = cli.with_default_timeout(&["run", &name, "--ttl", &ttl, "--grace", "1s"]);
-        command.args(["--wait", "30s", "--", "sh", "-c", STUBBORN]);
+        command.args(["--wait", "30s", "--", "sh", "-c", IGNORE_SIGTERM]);
         let mut running = RunningCommand::start(&mut command);
         let group = running.next_line();
         let ttl = Duration::from_millis(millis);
@@ -106,14 +111,14 @@ impl Trial {
             ttl,
             running,
             group,
-            end: Instant::now(),
-            gone: None,
+            expires_at: Instant::now(),
+            exited_at: None,
         }
     }
 }
 
-/// The earliest time at which the key of each trial can expire. This takes one round trip, because
-/// keys could expire during many.
+/// Returns the earliest time at which each trial's key can expire. The requests are pipelined,
+/// because keys could expire between separate round trips.
 fn expiries(server: &Server, trials: &[Trial]) -> Vec<Instant> {
     let commands: Vec<_> = trials
         .iter()
@@ -122,16 +127,16 @@ fn expiries(server: &Server, trials: &[Trial]) -> Vec<Instant> {
     let mut connection = TcpStream::connect(("127.0.0.1", server.port())).unwrap();
     let now = Instant::now();
     connection.write_all(commands.concat().as_bytes()).unwrap();
-    let answers = BufReader::new(connection).lines().take(trials.len());
-    let expiry = |answer: String| {
-        assert_ne!(answer, ":-2", "no renewal within the TTL");
-        now + Duration::from_millis(answer[1..].parse().expect("the key has a TTL"))
+    let replies = BufReader::new(connection).lines().take(trials.len());
+    let expiry = |reply: String| {
+        assert_ne!(reply, ":-2", "no renewal within the TTL");
+        now + Duration::from_millis(reply[1..].parse().expect("the key should have a TTL"))
     };
-    answers.map(Result::unwrap).map(expiry).collect()
+    replies.map(Result::unwrap).map(expiry).collect()
 }
 
 #[test]
-fn the_command_has_time_to_clean_up_after_sigterm() {
+fn command_has_grace_period_to_clean_up_after_sigterm() {
     let cli = TestCli::start();
     let script = "trap 'echo cleaning up; sleep 0.2; echo done; exit 0' TERM; echo $$; \
                   while :; do sleep 0.01; done";
@@ -150,24 +155,33 @@ fn the_command_has_time_to_clean_up_after_sigterm() {
     ];
     let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
     let group = running.next_line();
-    cli.stop_servers();
+    cli.suspend_servers();
     assert_eq!(running.next_line(), "cleaning up");
     assert_eq!(running.next_line(), "done");
-    cli.continue_servers();
+    cli.resume_servers();
     let (code, stderr) = running.wait();
     assert_eq!(
         code,
         Some(76),
-        "the exit code of the command does not matter: {stderr}"
+        "lock loss should override the command's exit code: {stderr}"
     );
     assert!(!is_alive(&group));
 }
 
 #[test]
-fn the_command_is_stopped_if_another_client_has_the_lock() {
+fn command_is_stopped_if_another_client_takes_lock() {
     let cli = TestCli::start();
     let args = [
-        "run", "a", "--ttl", "3s", "--wait", "30s", "--", "sh", "-c", STUBBORN,
+        "run",
+        "a",
+        "--ttl",
+        "3s",
+        "--wait",
+        "30s",
+        "--",
+        "sh",
+        "-c",
+        IGNORE_SIGTERM,
     ];
     let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
     let group = running.next_line();
@@ -183,11 +197,18 @@ fn the_command_is_stopped_if_another_client_has_the_lock() {
 }
 
 #[test]
-fn a_command_that_hangs_is_stopped_after_the_maximum_hold_time() {
+fn hung_command_is_stopped_after_max_hold() {
     let cli = TestCli::start();
     for (name, option) in [("a", "--wait=30s"), ("b", "--once-per=1d")] {
         let mut command = cli.with_default_timeout(&["run", name, option, "--ttl=2s"]);
-        command.args(["--grace=100ms", "--max-hold=2s", "--", "sh", "-c", STUBBORN]);
+        command.args([
+            "--grace=100ms",
+            "--max-hold=2s",
+            "--",
+            "sh",
+            "-c",
+            IGNORE_SIGTERM,
+        ]);
         let mut running = RunningCommand::start(&mut command);
         let group = running.next_line();
         let (code, stderr) = running.wait();
@@ -198,9 +219,9 @@ fn a_command_that_hangs_is_stopped_after_the_maximum_hold_time() {
 }
 
 #[test]
-fn a_loss_is_reported_even_if_the_command_has_succeeded() {
+fn lock_loss_is_reported_even_if_command_succeeds() {
     let cli = TestCli::start();
-    let (received, sent) = std::io::pipe().unwrap();
+    let (reader, writer) = std::io::pipe().unwrap();
     let args = [
         "run",
         "a",
@@ -212,13 +233,13 @@ fn a_loss_is_reported_even_if_the_command_has_succeeded() {
         "echo; read end; exit 0",
     ];
     let mut command = cli.command(&args);
-    let mut running = RunningCommand::start(command.stdin(received));
+    let mut running = RunningCommand::start(command.stdin(reader));
     running.next_line();
     for server in cli.servers.iter() {
         server.cmd::<()>(&["SET", "a", "another"]).unwrap();
     }
     drop(command);
-    drop(sent);
+    drop(writer);
     let (code, stderr) = running.wait();
     assert_eq!(code, Some(76), "{stderr}");
     assert!(
@@ -228,7 +249,7 @@ fn a_loss_is_reported_even_if_the_command_has_succeeded() {
 }
 
 #[test]
-fn a_suspended_command_is_killed() {
+fn suspended_command_is_killed_on_lock_loss() {
     let cli = TestCli::start();
     let args = [
         "run",
@@ -244,18 +265,27 @@ fn a_suspended_command_is_killed() {
     ];
     let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
     let group = running.next_line();
-    cli.stop_servers();
+    cli.suspend_servers();
     let (code, stderr) = running.wait();
-    cli.continue_servers();
+    cli.resume_servers();
     assert_eq!(code, Some(76), "{stderr}");
     assert!(!is_alive(&group));
 }
 
 #[test]
-fn the_command_is_stopped_when_a_suspended_run_continues() {
+fn command_is_stopped_when_redlock_resumes_after_expiry() {
     let cli = TestCli::start();
     let args = [
-        "run", "a", "--ttl", "2s", "--wait", "30s", "--", "sh", "-c", STUBBORN,
+        "run",
+        "a",
+        "--ttl",
+        "2s",
+        "--wait",
+        "30s",
+        "--",
+        "sh",
+        "-c",
+        IGNORE_SIGTERM,
     ];
     let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
     let group = running.next_line();
@@ -263,7 +293,7 @@ fn the_command_is_stopped_when_a_suspended_run_continues() {
     wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
     assert!(
         is_alive(&group),
-        "a suspended process cannot stop its command"
+        "the command should keep running while redlock is suspended"
     );
     running.signal(Signal::CONT);
     let (code, stderr) = running.wait();

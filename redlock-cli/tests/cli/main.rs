@@ -1,6 +1,6 @@
-//! Tests of the `redlock` command with real servers and processes.
+//! End-to-end tests that run the `redlock` binary against real servers.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a test is the failure")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod admin;
 #[cfg(unix)]

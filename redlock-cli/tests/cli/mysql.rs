@@ -1,4 +1,4 @@
-//! What concerns only MySQL nodes.
+//! Tests the CLI's MySQL-specific behavior against a real server.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use redlocks_tests::mysql::{MySql, MySqlOptions};
 use crate::postgres::{assert_contains, run};
 
 #[test]
-fn reading_commands_write_nothing_and_sql_prints_the_table() {
+fn read_only_commands_write_nothing_and_sql_prints_schema() {
     let server = MySql::start().unwrap();
     let url = &format!("{}?table=jobs", server.url());
     let read = || {
@@ -25,7 +25,7 @@ fn reading_commands_write_nothing_and_sql_prints_the_table() {
 }
 
 #[test]
-fn doctor_shows_all_risks_and_the_strict_setting_rejects_them() {
+fn doctor_reports_durability_risks_and_strict_mode_rejects_them() {
     let options = MySqlOptions::new().set("innodb_flush_log_at_trx_commit", "1");
     let server = options.start().unwrap();
     let url = &server.url();
@@ -49,13 +49,13 @@ fn doctor_shows_all_risks_and_the_strict_setting_rejects_them() {
 }
 
 #[test]
-fn doctor_reports_a_duplicate_a_read_only_server_and_an_outage() {
+fn doctor_reports_duplicate_read_only_and_unreachable_servers() {
     let mut server = MySql::start().unwrap();
     let url = &server.url();
     run(url, &["lock", "a", "10m"], 0);
     let proxy = server.proxy().unwrap();
-    let twice = run(&format!("{url} {}", proxy.url()), &["doctor"], 1);
-    assert_contains(&twice.stdout, "problem [same-server]");
+    let duplicate = run(&format!("{url} {}", proxy.url()), &["doctor"], 1);
+    assert_contains(&duplicate.stdout, "problem [same-server]");
 
     server.sql("SET GLOBAL read_only = 1").unwrap();
     assert_contains(&run(url, &["doctor"], 1).stdout, "is read-only");
@@ -65,41 +65,41 @@ fn doctor_reports_a_duplicate_a_read_only_server_and_an_outage() {
 }
 
 #[test]
-fn tls_works_with_a_private_authority_and_a_client_certificate() {
-    // This path is relative to the folder of the data.
+fn tls_works_with_private_ca_and_client_certificate() {
+    // This path is relative to the data directory.
     let options = MySqlOptions::new().tls().set("ssl_ca", "../cert.pem");
     let server = options.start().unwrap();
     let original = server.certificate().unwrap();
-    // The command passes this path in a URL.
+    // The CLI embeds this path in a URL, so it has to escape the special characters.
     let certificate = original.with_file_name("a b&c+%41#.pem");
     fs::copy(original, &certificate).unwrap();
     let key = original.with_file_name("key.pem");
-    let authority = ["list", "--cacert", certificate.to_str().unwrap()];
-    let client = ["--cert", authority[2], "--key", key.to_str().unwrap()];
+    let ca_args = ["list", "--cacert", certificate.to_str().unwrap()];
+    let client_args = ["--cert", ca_args[2], "--key", key.to_str().unwrap()];
 
     let url = &format!("{}?ssl-mode=verify_identity", server.url());
     assert_contains(&run(url, &["list"], 3).stderr, "certificate");
-    run(url, &authority, 0);
+    run(url, &ca_args, 0);
     for unverified in ["", "?ssl-mode=required"] {
-        let output = run(&(server.url() + unverified), &authority, 2);
+        let output = run(&(server.url() + unverified), &ca_args, 2);
         assert_contains(&output.stderr, "ssl-mode=verify_identity");
     }
 
     let user = "CREATE USER app IDENTIFIED BY 'secret' REQUIRE X509; GRANT ALL ON shop.* TO app";
     server.sql(user).unwrap();
     let url = &(server.url_for("app", "secret") + "?ssl-mode=verify_identity");
-    run(url, &authority, 3);
-    run(url, &[&authority[..], &client].concat(), 0);
+    run(url, &ca_args, 3);
+    run(url, &[&ca_args[..], &client_args].concat(), 0);
 }
 
 #[test]
-fn no_output_contains_the_password() {
+fn password_is_never_printed() {
     let server = MySql::start().unwrap();
     let user = "CREATE USER app IDENTIFIED BY 'hunter2'; GRANT ALL ON shop.* TO app";
     server.sql(user).unwrap();
     let valid = &server.url_for("app", "hunter2");
     let wrong = &server.url_for("app", "hunter22");
-    // The exit codes are those of `lock`, `status`, `doctor` and `sql`.
+    // `codes` lists the expected exit codes for `lock`, `status`, `doctor` and `sql`.
     for (url, codes, reason) in [
         (valid.as_str(), [0, 0, 0, 0], ""),
         (wrong, [3, 3, 1, 0], "Access denied"),

@@ -1,4 +1,5 @@
-//! Scheduled commands and waits, while the only server stalls or restarts.
+//! Tests that scheduled and waiting commands survive when their only node stalls or restarts,
+//! against a real server for each backend.
 
 use std::{
     io::{BufRead, BufReader},
@@ -18,10 +19,10 @@ const DAY: Duration = Duration::from_secs(24 * 3_600);
 
 on_each_backend!(
     #[ignore = "slow"]
-    a_command_runs_once_if_the_server_stalls_as_it_ends
+    job_runs_once_if_server_stalls_as_command_exits
 );
-async fn a_command_runs_once_if_the_server_stalls_as_it_ends(kind: BackendKind) {
-    let store = kind.start_for_faults();
+async fn job_runs_once_if_server_stalls_as_command_exits(kind: BackendKind) {
+    let backend = kind.start_for_faults();
     for millis in [300, 2_500] {
         let name = format!("job{millis}");
         let args = [
@@ -33,18 +34,18 @@ async fn a_command_runs_once_if_the_server_stalls_as_it_ends(kind: BackendKind) 
             "-c",
             "echo ran; cat",
         ];
-        let mut first = start(&store, &args);
+        let mut first = start(&backend, &args);
         let mut lines = BufReader::new(first.stdout.as_mut().unwrap()).lines();
         assert_eq!(lines.next().unwrap().unwrap(), "ran");
-        let second = start(&store, &args);
-        store.stop();
-        // This ends the command.
+        let second = start(&backend, &args);
+        backend.suspend();
+        // Closing stdin makes the command exit.
         drop(first.stdin.take());
         sleep(Duration::from_millis(millis));
-        store.resume();
-        assert_eq!([first, second].map(finish).concat(), "");
+        backend.resume();
+        assert_eq!([first, second].map(expect_success).concat(), "");
 
-        let library = redlocks::open(store.url())
+        let library = redlocks::open(backend.url())
             .unwrap()
             .once_per_tick(&name, DAY);
         assert_eq!(library.run(async |_| ()).await.unwrap(), None);
@@ -53,25 +54,28 @@ async fn a_command_runs_once_if_the_server_stalls_as_it_ends(kind: BackendKind) 
 
 on_each_backend!(#[ignore = "slow"] sync commands_wait_through_a_restart);
 fn commands_wait_through_a_restart(kind: BackendKind) {
-    let store = kind.start_for_faults();
-    store.kill();
+    let backend = kind.start_for_faults();
+    backend.kill();
     let hosts = [(); 3].map(|()| {
         start(
-            &store,
+            &backend,
             &["run", "job", "--once-per=1d", "--", "echo", "ran"],
         )
     });
-    let waiter = start(&store, &["run", "other", "--wait=1m", "--", "echo", "ran"]);
+    let waiter = start(
+        &backend,
+        &["run", "other", "--wait=1m", "--", "echo", "ran"],
+    );
     sleep(Duration::from_secs(10));
-    store.restart();
-    assert_eq!(hosts.map(finish).concat(), "ran\n");
-    assert_eq!(finish(waiter), "ran\n");
+    backend.restart();
+    assert_eq!(hosts.map(expect_success).concat(), "ran\n");
+    assert_eq!(expect_success(waiter), "ran\n");
 }
 
-/// Starts the command with its default timeout.
-fn start(store: &Backend, args: &[&str]) -> Child {
+/// Starts the CLI with the default node timeout.
+fn start(backend: &Backend, args: &[&str]) -> Child {
     let mut command = isolated(args);
-    command.env("REDLOCK_NODES", store.url());
+    command.env("REDLOCK_NODES", backend.url());
     command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -79,7 +83,7 @@ fn start(store: &Backend, args: &[&str]) -> Child {
         .unwrap()
 }
 
-fn finish(command: Child) -> String {
+fn expect_success(command: Child) -> String {
     let output = command.wait_with_output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()

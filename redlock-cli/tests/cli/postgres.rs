@@ -1,10 +1,10 @@
-//! What concerns only PostgreSQL nodes.
+//! Tests the CLI's PostgreSQL-specific behavior against a real server.
 
 use redlocks_tests::postgres::{PgBouncer, Postgres, PostgresOptions};
 
 use crate::support::{CommandOutput, redlock};
 
-/// Runs a command, and checks its exit code.
+/// Runs a command and asserts that it exits with `code`.
 #[track_caller]
 pub(crate) fn run(urls: &str, args: &[&str], code: i32) -> CommandOutput {
     let output = CommandOutput::new(redlock(args).env("REDLOCK_NODES", urls).output().unwrap());
@@ -13,12 +13,12 @@ pub(crate) fn run(urls: &str, args: &[&str], code: i32) -> CommandOutput {
 }
 
 #[track_caller]
-pub(crate) fn assert_contains(text: &str, part: &str) {
-    assert!(text.contains(part), "{part:?} is not in {text:?}");
+pub(crate) fn assert_contains(text: &str, needle: &str) {
+    assert!(text.contains(needle), "{needle:?} not found in {text:?}");
 }
 
 #[test]
-fn a_new_server_passes_the_strict_setting_without_a_quarantine() {
+fn fresh_server_passes_strict_mode_without_quarantine() {
     let server = Postgres::start().unwrap();
     let url = &server.url();
     let args = [
@@ -51,12 +51,12 @@ fn non_durable_commits_are_a_risk_that_strict_mode_rejects() {
 }
 
 #[test]
-fn doctor_reports_a_duplicate_a_standby_and_an_outage() {
+fn doctor_reports_duplicate_standby_and_unreachable_servers() {
     let mut server = Postgres::start().unwrap();
     let url = &server.url();
     let proxy = server.proxy().unwrap();
-    let twice = run(&format!("{url} {}", proxy.url()), &["doctor"], 1);
-    assert_contains(&twice.stdout, "problem [same-server]");
+    let duplicate = run(&format!("{url} {}", proxy.url()), &["doctor"], 1);
+    assert_contains(&duplicate.stdout, "problem [same-server]");
 
     server.make_standby().unwrap();
     assert_contains(&run(url, &["doctor"], 1).stdout, "is a standby");
@@ -66,7 +66,7 @@ fn doctor_reports_a_duplicate_a_standby_and_an_outage() {
 }
 
 #[test]
-fn sql_prints_the_objects_for_a_role_that_may_not_create_them() {
+fn sql_prints_schema_for_role_without_create_privilege() {
     let server = Postgres::start().unwrap();
     server
         .sql("CREATE ROLE app LOGIN PASSWORD 'secret'")
@@ -81,7 +81,7 @@ fn sql_prints_the_objects_for_a_role_that_may_not_create_them() {
 }
 
 #[test]
-fn a_superuser_is_refused_until_the_named_privilege_is_revoked() {
+fn superuser_is_rejected_while_another_role_has_trigger_privilege() {
     let server = Postgres::start().unwrap();
     let url = &server.url();
     server.sql(&run(url, &["sql"], 0).stdout).unwrap();
@@ -109,7 +109,7 @@ fn doctor_reports_a_pooler() {
 }
 
 #[test]
-fn only_a_lock_creates_the_table() {
+fn non_acquiring_commands_do_not_create_schema() {
     let server = Postgres::start().unwrap();
     run(&server.url(), &["status", "a"], 1);
     run(&server.url(), &["list"], 0);
@@ -127,7 +127,7 @@ fn only_a_lock_creates_the_table() {
 }
 
 #[test]
-fn tls_works_with_a_private_authority_and_a_client_certificate() {
+fn tls_works_with_private_ca_and_client_certificate() {
     let options = PostgresOptions::new().tls().set("ssl_ca_file", "cert.pem");
     let server = options.start().unwrap();
     let url = &format!("{}?sslmode=verify-full", server.url());
@@ -141,11 +141,11 @@ fn tls_works_with_a_private_authority_and_a_client_certificate() {
     let without_tls = run(&server.url(), &["list", "--cacert", certificate], 2);
     assert_contains(&without_tls.stderr, "sslmode=verify-full");
 
-    // The name in the certificate is "localhost".
+    // The role must match the certificate's name, which is "localhost".
     server.sql("CREATE ROLE localhost LOGIN SUPERUSER").unwrap();
-    let access = server.sql("SHOW hba_file").unwrap();
-    std::fs::write(access, "local all all trust\nhostssl all all all cert\n").unwrap();
-    // This reloads all files, and waits until that is done.
+    let hba_file = server.sql("SHOW hba_file").unwrap();
+    std::fs::write(hba_file, "local all all trust\nhostssl all all all cert\n").unwrap();
+    // Changing any setting reloads all configuration files and waits for the reload to finish.
     server.set("work_mem", "5MB").unwrap();
     let url = &format!("{}?sslmode=require", server.url_for("localhost", "unused"));
     run(url, &["list", "--cacert", certificate], 3);
@@ -162,7 +162,7 @@ fn tls_works_with_a_private_authority_and_a_client_certificate() {
 }
 
 #[test]
-fn an_invalid_url_is_a_usage_error_without_the_password() {
+fn invalid_url_is_usage_error_and_hides_password() {
     let output = run("redis://a postgres://app:secret@db:port", &["list"], 2);
     assert_contains(&output.stderr, "node 2: the PostgreSQL URL is invalid");
     assert!(!output.stderr.contains("secret"), "{output:?}");

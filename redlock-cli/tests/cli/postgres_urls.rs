@@ -1,6 +1,7 @@
-//! Compares what URLs, variables and files mean to the node and to `psql`.
+//! Verifies that the PostgreSQL node interprets URLs, environment variables and files the same way
+//! as `psql`, against a real server.
 //!
-//! These tests use the command, because each input needs a process with its own environment.
+//! These tests go through the CLI because each case needs a process with its own environment.
 
 use std::{
     fs::{self, Permissions},
@@ -11,7 +12,7 @@ use std::{
 use redlocks_tests::postgres::{Postgres, PostgresOptions};
 
 use self::Outcome::{Encrypted, Fails, Plain};
-use crate::support::{CommandOutput, LONG_TIMEOUT};
+use crate::support::{CommandOutput, NODE_TIMEOUT_ARG};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Outcome {
@@ -20,10 +21,11 @@ enum Outcome {
     Fails,
 }
 
-/// An input consists of variables and a URL, as in a shell. See [`expand`] for the placeholders.
+/// Each input is a URL, optionally preceded by shell-style variable assignments. See [`expand`] for
+/// the placeholders.
 #[rustfmt::skip]
 const INPUTS: &[(&str, Outcome)] = &[
-    // Modes. The role `secure` must use TLS, and the role `plain` must not.
+    // TLS modes. The `secure` role must use TLS, and the `plain` role must not.
     ("postgres://postgres@SERVER", Encrypted),
     ("postgres://secure@SERVER?sslmode=prefer", Encrypted),
     ("postgres://plain@SERVER?sslmode=prefer", Plain),
@@ -36,7 +38,7 @@ const INPUTS: &[(&str, Outcome)] = &[
     ("PGSSLMODE=require postgres://postgres@SERVER?sslmode=disable", Plain),
     ("postgres://postgres@/postgres?host=DIR&port=PORT&sslmode=require", Plain),
     ("postgres://postgres@/postgres?hostaddr=127.0.0.1&port=PORT", Encrypted),
-    // Root certificates. The certificate of the server is only valid for `db.invalid`.
+    // Root certificates. The server's certificate is only valid for `db.invalid`.
     ("postgres://postgres@SERVER?sslmode=require&sslrootcert=DIR/server.crt", Encrypted),
     ("postgres://postgres@SERVER?sslmode=require&sslrootcert=DIR/client.crt", Fails),
     ("postgres://postgres@SERVER?sslmode=prefer&sslrootcert=DIR/client.crt", Plain),
@@ -60,7 +62,7 @@ const INPUTS: &[(&str, Outcome)] = &[
     ("PGPASSFILE=DIR/public.pgpass postgres://app@SERVER", Fails),
     ("PGHOST=127.0.0.1 PGPORT=PORT PGUSER=postgres postgres:///postgres", Encrypted),
     ("PGDATABASE=missing postgres://postgres@127.0.0.1:PORT", Fails),
-    // Security that is unavailable.
+    // Security requirements that can't be met.
     ("PGCHANNELBINDING=require postgres://postgres@SERVER", Fails),
     ("PGGSSENCMODE=require postgres://postgres@SERVER", Fails),
     ("PGSERVICE=missing postgres://postgres@SERVER", Fails),
@@ -68,10 +70,13 @@ const INPUTS: &[(&str, Outcome)] = &[
 
 #[test]
 #[ignore = "slow"]
-fn the_node_connects_and_encrypts_whenever_psql_does() {
+fn tls_and_auth_behavior_matches_psql() {
     let server = start_server();
-    for (number, (input, expected)) in INPUTS.iter().enumerate() {
-        let outcomes = [with_psql(&server, input), with_node(&server, input, number)];
+    for (index, (input, expected)) in INPUTS.iter().enumerate() {
+        let outcomes = [
+            connect_with_psql(&server, input),
+            connect_with_node(&server, input, index),
+        ];
         for (outcome, output) in outcomes {
             assert_eq!(outcome, *expected, "{input}: {output:?}");
         }
@@ -79,31 +84,31 @@ fn the_node_connects_and_encrypts_whenever_psql_does() {
 }
 
 #[test]
-fn the_authorities_of_the_system_are_trusted_only_with_the_right_name() {
+fn system_tls_roots_require_matching_hostname() {
     let server = start_server();
     let url = "SSL_CERT_FILE=DIR/data/cert.pem postgres://postgres@SERVER?sslrootcert=system";
-    // The server returns to the certificate that it has started with.
+    // Switch the server back to its original certificate.
     server.set("ssl_key_file", "key.pem").unwrap();
     server.set("ssl_cert_file", "cert.pem").unwrap();
-    let other_name = format!("{url}&host=db.invalid&hostaddr=127.0.0.1");
-    for (number, (input, expected)) in [(url, Encrypted), (&other_name, Fails)].iter().enumerate() {
-        let (outcome, output) = with_node(&server, input, number);
+    let wrong_host = format!("{url}&host=db.invalid&hostaddr=127.0.0.1");
+    for (index, (input, expected)) in [(url, Encrypted), (&wrong_host, Fails)].iter().enumerate() {
+        let (outcome, output) = connect_with_node(&server, input, index);
         assert_eq!(outcome, *expected, "{input}: {output:?}");
     }
 }
 
-fn with_psql(server: &Postgres, input: &str) -> (Outcome, CommandOutput) {
+fn connect_with_psql(server: &Postgres, input: &str) -> (Outcome, CommandOutput) {
     let mut psql = Postgres::psql().unwrap();
     let url = expand(server, input, &mut psql);
     let sql = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
     outcome(psql.args(["--command", sql, &url]))
 }
 
-/// Looks at the connection of the node while it holds a lock.
-fn with_node(server: &Postgres, input: &str, number: usize) -> (Outcome, CommandOutput) {
+/// Runs the CLI and inspects the node's connection while it holds a lock.
+fn connect_with_node(server: &Postgres, input: &str, index: usize) -> (Outcome, CommandOutput) {
     let mut redlock = Command::new(env!("CARGO_BIN_EXE_redlock"));
     let url = expand(server, input, redlock.env_clear());
-    let name = format!("node{number}");
+    let name = format!("node{index}");
     let sql = format!(
         "SELECT DISTINCT ssl FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) \
          WHERE application_name = '{name}'"
@@ -112,7 +117,7 @@ fn with_node(server: &Postgres, input: &str, number: usize) -> (Outcome, Command
     redlock
         .env("PGAPPNAME", &name)
         .env("PGCONNECT_TIMEOUT", "60");
-    redlock.args(["run", &name, LONG_TIMEOUT, "--node", &url, "--"]);
+    redlock.args(["run", &name, NODE_TIMEOUT_ARG, "--node", &url, "--"]);
     redlock.args(["/usr/bin/env", "-i"]).arg(psql.get_program());
     redlock.args(psql.get_args());
     let (outcome, output) = outcome(redlock.args(["--command", &sql, &server.url()]));
@@ -134,7 +139,7 @@ fn outcome(command: &mut Command) -> (Outcome, CommandOutput) {
     (outcome, output)
 }
 
-/// Sets the variables of an input, and returns its URL.
+/// Expands the placeholders in `input`, sets its variables on `command`, and returns its URL.
 fn expand(server: &Postgres, input: &str, command: &mut Command) -> String {
     let input = format!("HOME=DIR {input}")
         .replace("SERVER", "127.0.0.1:PORT/postgres")
@@ -146,10 +151,10 @@ fn expand(server: &Postgres, input: &str, command: &mut Command) -> String {
     url.to_owned()
 }
 
-/// Starts a server, and creates the roles and files that the inputs use.
+/// Starts a server and creates the roles and files that the inputs refer to.
 fn start_server() -> Postgres {
     let server = PostgresOptions::new().tls().start().unwrap();
-    let folder = server.dir();
+    let dir = server.dir();
     let script = r"
         for pair in server:db.invalid client:client; do
             openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 \
@@ -163,21 +168,21 @@ fn start_server() -> Postgres {
         cp client.crt home/.postgresql/postgresql.crt
         cp -p client.key home/.postgresql/postgresql.key";
     let mut shell = Command::new("sh");
-    let output = shell.args(["-ec", script]).current_dir(folder).output();
+    let output = shell.args(["-ec", script]).current_dir(dir).output();
     assert!(output.as_ref().unwrap().status.success(), "{output:?}");
     for (name, mode) in [("home/.pgpass", 0o600), ("public.pgpass", 0o644)] {
         let lines = "other:*:*:app:wrong\n127.0.0.1:*:postgres:app:se\\:cret\n";
-        fs::write(folder.join(name), lines).unwrap();
-        fs::set_permissions(folder.join(name), Permissions::from_mode(mode)).unwrap();
+        fs::write(dir.join(name), lines).unwrap();
+        fs::set_permissions(dir.join(name), Permissions::from_mode(mode)).unwrap();
     }
 
     let roles = ["secure", "plain", "client", "app"]
         .map(|role| format!("CREATE ROLE {role} LOGIN SUPERUSER PASSWORD 'se:cret';"));
     server.sql(&roles.concat()).unwrap();
-    let access = "local all all trust\nhost all postgres all trust\nhostssl all secure all trust\n\
+    let hba_rules = "local all all trust\nhost all postgres all trust\nhostssl all secure all trust\n\
                   hostnossl all plain all trust\nhostssl all client all cert\n\
                   host all app all scram-sha-256\n";
-    fs::write(server.sql("SHOW hba_file").unwrap(), access).unwrap();
+    fs::write(server.sql("SHOW hba_file").unwrap(), hba_rules).unwrap();
     server.set("ssl_ca_file", "../client.crt").unwrap();
     server.set("ssl_key_file", "../server.key").unwrap();
     server.set("ssl_cert_file", "../server.crt").unwrap();

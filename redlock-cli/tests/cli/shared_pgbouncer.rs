@@ -1,4 +1,5 @@
-//! An ordinary sqlx program shares a PgBouncer with each kind of client and each command.
+//! Verifies that the clients and CLI commands don't disturb an ordinary SQLx application that
+//! shares a real PgBouncer with them.
 
 use std::{cell::Cell, time::Duration};
 
@@ -16,19 +17,19 @@ use tokio::{join, task::spawn_blocking, time::sleep};
 
 use crate::postgres::run;
 
-const LONG: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
-async fn a_program_on_the_same_pooler_sees_no_error_and_no_session_state() {
+async fn application_sharing_pooler_sees_no_errors_or_leaked_session_state() {
     let server = Postgres::start().unwrap();
     server.sql("CREATE TABLE orders ()").unwrap();
     let pooler = PgBouncer::start(&server).unwrap();
     let url = pooler.url();
-    let bystander = pool(&url);
+    let app_pool = pool(&url);
     let is_done = Cell::new(false);
     let insert = async {
         while !is_done.get() {
-            let mut transaction = bystander.begin().await.unwrap();
+            let mut transaction = app_pool.begin().await.unwrap();
             transaction
                 .execute("INSERT INTO orders SELECT")
                 .await
@@ -38,27 +39,27 @@ async fn a_program_on_the_same_pooler_sees_no_error_and_no_session_state() {
         }
     };
     join!(insert, async {
-        let for_commands = url.clone();
-        spawn_blocking(move || use_each_command(&for_commands))
+        let cli_url = url.clone();
+        spawn_blocking(move || use_each_command(&cli_url))
             .await
             .unwrap();
         use_each_client(&url, &server.url()).await;
         is_done.set(true);
     });
-    assert_eq!(session_state(&server, &bystander).await, [""; 0]);
+    assert_eq!(session_state(&server, &app_pool).await, [""; 0]);
 
     let state =
         "LISTEN news; SET work_mem = '7MB'; SELECT pg_advisory_lock(1); PREPARE plan AS SELECT";
-    bystander.execute(state).await.unwrap();
+    app_pool.execute(state).await.unwrap();
     assert_eq!(
-        session_state(&server, &bystander).await,
+        session_state(&server, &app_pool).await,
         ["news", "work_mem", "advisory", "plan"]
     );
 }
 
 fn pool(url: &str) -> PgPool {
     let options: PgConnectOptions = url.parse().unwrap();
-    // PgBouncer rejects this start-up parameter.
+    // PgBouncer rejects the `extra_float_digits` startup parameter.
     PgPoolOptions::new()
         .max_connections(20)
         .connect_lazy_with(options.extra_float_digits(None))
@@ -77,7 +78,8 @@ fn use_each_command(url: &str) {
     run(url, &["reset", "a"], 0);
 }
 
-/// The clients take turns with one lock. The last one listens, so releases send `NOTIFY`.
+/// Makes each kind of client contend for one lock. The last client subscribes to notifications, so
+/// releases send `NOTIFY`.
 async fn use_each_client(pooled: &str, direct: &str) {
     let pool = pool(pooled);
     let configs = [
@@ -86,16 +88,21 @@ async fn use_each_client(pooled: &str, direct: &str) {
         PostgresConfig::from(pool.clone()).strict(),
         PostgresConfig::from(pool.clone()).subscribe_with(PostgresConfig::new(direct).unwrap()),
     ];
-    let take_turns = async |config: PostgresConfig| {
-        let node = PostgresNode::new(config.connect_timeout(LONG).response_timeout(LONG)).unwrap();
+    let contend = async |config: PostgresConfig| {
+        let node = PostgresNode::new(
+            config
+                .connect_timeout(TEST_TIMEOUT)
+                .response_timeout(TEST_TIMEOUT),
+        )
+        .unwrap();
         let redlock = Redlock::builder()
             .node(node)
-            .ttl(10 * LONG)
-            .node_timeout(LONG)
+            .ttl(10 * TEST_TIMEOUT)
+            .node_timeout(TEST_TIMEOUT)
             .build()
             .unwrap();
         for _ in 0..5 {
-            let guard = redlock.lock("busy").timeout(LONG).await.unwrap();
+            let guard = redlock.lock("busy").timeout(TEST_TIMEOUT).await.unwrap();
             let mut transaction = pool.begin().await.unwrap();
             redlock
                 .fence(&mut transaction, &guard.lease())
@@ -106,10 +113,10 @@ async fn use_each_client(pooled: &str, direct: &str) {
             guard.release().await;
         }
     };
-    join_all(configs.map(take_turns)).await;
+    join_all(configs.map(contend)).await;
 }
 
-/// Occupies all server processes of the pooler, and returns the names of what they have kept.
+/// Checks out all of the pooler's server connections and returns any session state left on them.
 async fn session_state(server: &Postgres, pool: &PgPool) -> Vec<String> {
     // PgBouncer itself sets a few parameters for each client.
     let sql = "SELECT pg_listening_channels()

@@ -1,4 +1,4 @@
-//! Runs the shell sessions of the documentation.
+//! Parses the shell examples in the documentation and runs them against real Redis servers.
 
 use std::{env, fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
@@ -6,7 +6,7 @@ use redlocks_tests::server::{Options, Servers};
 
 use crate::support::{CommandOutput, TestCli};
 
-/// A command line, and the output that the documentation shows.
+/// A command line and its documented output.
 #[derive(Debug)]
 pub(crate) struct Step {
     pub(crate) command: String,
@@ -30,8 +30,8 @@ pub(crate) enum Expect {
     Success,
 }
 
-/// Runs all steps in one shell, with new servers, and checks the results.
-pub(crate) fn run_steps(steps: &[Step], expect: Expect) {
+/// Runs the steps in a single shell against fresh servers, and asserts that each meets `expect`.
+pub(crate) fn assert_steps(steps: &[Step], expect: Expect) {
     let cli = TestCli {
         servers: Servers::with(3, &Options::new().persistent()).unwrap(),
     };
@@ -44,12 +44,12 @@ pub(crate) fn run_steps(steps: &[Step], expect: Expect) {
                 .command
                 .replace("redis://a:6379 redis://b:6379 redis://c:6379", &urls),
         };
-        // `$?` is the exit code of the previous step.
-        script += &format!("(exit $code)\n{command}\ncode=$?\necho '{MARK}'$code\n");
+        // Restore `$?` to the previous step's exit code.
+        script += &format!("(exit $code)\n{command}\ncode=$?\necho '{SEPARATOR}'$code\n");
     }
-    // The script that some examples run under a lock.
-    let folder = cli.servers[0].dir();
-    let report = folder.join("report.sh");
+    // Create the script that some examples run under a lock.
+    let dir = cli.servers[0].dir();
+    let report = dir.join("report.sh");
     fs::write(&report, "#!/bin/sh\necho \"the report\"\n").unwrap();
     fs::set_permissions(&report, fs::Permissions::from_mode(0o755)).unwrap();
     let bin = Path::new(env!("CARGO_BIN_EXE_redlock")).parent().unwrap();
@@ -58,7 +58,7 @@ pub(crate) fn run_steps(steps: &[Step], expect: Expect) {
     shell
         .args(["-c", &format!("exec 2>&1; code=0\n{script}")])
         .env("PATH", path);
-    shell.current_dir(folder);
+    shell.current_dir(dir);
     let output = shell
         .env("REDLOCK_NODES", &urls)
         .env_remove("REDLOCK_OWNER")
@@ -68,7 +68,7 @@ pub(crate) fn run_steps(steps: &[Step], expect: Expect) {
     let mut rest = &*all;
     for step in steps {
         let (output, after) = rest
-            .split_once(MARK)
+            .split_once(SEPARATOR)
             .unwrap_or_else(|| panic!("{step:?}: {all}"));
         let (code, after) = after.split_once('\n').unwrap();
         rest = after;
@@ -76,21 +76,21 @@ pub(crate) fn run_steps(steps: &[Step], expect: Expect) {
         match expect {
             Expect::Output => {
                 // `redlock` waits only 200 ms for the slowest server.
-                let with_slowest = output
+                let normalized = output
                     .replace("2/3 nodes", "3/3 nodes")
                     .replace("2 of 3 nodes", "3 of 3 nodes");
                 let is_expected = |output: &str| matches(output.trim_end(), &expected);
                 assert!(
-                    is_expected(output) || is_expected(&with_slowest),
-                    "{step:?} prints {output}"
+                    is_expected(output) || is_expected(&normalized),
+                    "{step:?} printed {output}"
                 );
             }
-            Expect::Success => assert_eq!(code, "0", "{step:?} prints {output}"),
+            Expect::Success => assert_eq!(code, "0", "{step:?} printed {output}"),
         }
     }
 }
 
-/// Parses the `console` blocks that use this program.
+/// Parses the `console` blocks that invoke `redlock`.
 pub(crate) fn console_blocks(text: &str) -> Vec<Vec<Step>> {
     let blocks = text.split("```console\n").skip(1);
     let block = |block: &str| {
@@ -113,7 +113,7 @@ pub(crate) fn console_blocks(text: &str) -> Vec<Vec<Step>> {
         .collect()
 }
 
-/// Parses the `sh` blocks that use this program. Leaves out `cargo install`.
+/// Parses the `sh` blocks that invoke `redlock`, skipping `cargo install` lines.
 pub(crate) fn sh_blocks(text: &str) -> Vec<Vec<Step>> {
     let blocks = text.split("```sh\n").skip(1);
     let block = |block: &str| {
@@ -131,7 +131,7 @@ fn uses_redlock(step: &Step) -> bool {
     step.command.split(' ').any(|word| word == "redlock")
 }
 
-/// Whether a text matches a pattern, in which an ellipsis matches anything.
+/// Returns `true` if `text` matches `pattern`, where an ellipsis is a wildcard.
 fn matches(text: &str, pattern: &str) -> bool {
     let mut parts = pattern.split('…');
     let Some(mut rest) = parts.next().and_then(|first| text.strip_prefix(first)) else {
@@ -154,7 +154,7 @@ fn matches(text: &str, pattern: &str) -> bool {
 }
 
 #[test]
-fn an_ellipsis_matches_anything() {
+fn ellipsis_matches_anything() {
     for (text, pattern, expected) in [
         ("abc", "abc", true),
         ("abc", "ab", false),
@@ -182,5 +182,5 @@ fn blocks_without_redlock_are_skipped() {
     assert!(console_blocks("```console\n$ ls\nfile\n```\n").is_empty());
 }
 
-/// Separates the outputs of the steps.
-const MARK: &str = "--- end of output, exit code ";
+/// Separates one step's output from the next.
+const SEPARATOR: &str = "--- end of output, exit code ";

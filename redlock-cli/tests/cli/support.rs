@@ -1,4 +1,4 @@
-//! Servers, and commands that use them.
+//! Helpers for running the `redlock` binary against real Redis servers and inspecting the results.
 
 use std::{
     io::{BufRead, BufReader, Read},
@@ -10,19 +10,19 @@ use std::{
 
 use redlocks_tests::server::{Server, Servers};
 
-/// Longer than any operation takes on a busy machine.
-pub(crate) const LONG: Duration = Duration::from_secs(60);
+/// A generous timeout, so that tests pass on a loaded machine.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A node timeout for a busy machine. It must be shorter than the TTL, which is 10 s by default in
-/// `doctor`.
-pub(crate) const LONG_TIMEOUT: &str = "--node-timeout=9s";
+/// A node timeout that is long enough for a loaded machine. It must be shorter than the TTL, which
+/// defaults to 10 s in `doctor`.
+pub(crate) const NODE_TIMEOUT_ARG: &str = "--node-timeout=9s";
 
-/// Runs `redlock` commands with several servers.
+/// Runs `redlock` commands against a set of Redis servers.
 pub(crate) struct TestCli {
     pub(crate) servers: Servers,
 }
 
-/// The result of a command that has ended.
+/// A finished command's exit code and output.
 #[derive(Debug)]
 pub(crate) struct CommandOutput {
     pub(crate) code: Option<i32>,
@@ -37,20 +37,21 @@ impl TestCli {
         }
     }
 
-    /// Prepares a command with these servers and [`LONG_TIMEOUT`]. A `--node-timeout` in `args`
-    /// overrides it.
+    /// Builds a command that uses these servers and [`NODE_TIMEOUT_ARG`]. Pass `--node-timeout` in
+    /// `args` to override the timeout.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
-        self.with_default_timeout(&[&[LONG_TIMEOUT], args].concat())
+        self.with_default_timeout(&[&[NODE_TIMEOUT_ARG], args].concat())
     }
 
-    /// Prepares a command with a TTL that is too short for [`LONG_TIMEOUT`].
+    /// Builds a command that uses the default node timeout, for tests whose TTL is too short for
+    /// [`NODE_TIMEOUT_ARG`].
     pub(crate) fn with_default_timeout(&self, args: &[&str]) -> Command {
         let mut command = isolated(args);
         command.env("REDLOCK_NODES", self.servers.urls().join(" "));
         command
     }
 
-    /// Runs a command and waits for its end.
+    /// Runs a command to completion.
     pub(crate) fn run(&self, args: &[&str]) -> CommandOutput {
         CommandOutput::new(self.command(args).output().unwrap())
     }
@@ -62,7 +63,7 @@ impl TestCli {
         output.stdout.trim_end().to_owned()
     }
 
-    /// The value of a key on each server.
+    /// Returns the key's value on each server.
     pub(crate) fn holders(&self, name: &str) -> Vec<Option<String>> {
         self.servers
             .iter()
@@ -70,7 +71,7 @@ impl TestCli {
             .collect()
     }
 
-    /// Stores a token on the servers that `lock` has not reached before its exit.
+    /// Stores the token on any server that `lock` didn't reach before it exited.
     pub(crate) fn store_everywhere(&self, name: &str, token: &str) {
         self.assert_holder(name, Some(token));
         for server in self.servers.iter() {
@@ -80,23 +81,23 @@ impl TestCli {
         }
     }
 
-    /// Asserts that a majority of the servers has this value, or none. One server may have missed
-    /// the last request, because `redlock` waits only 200 ms for it.
+    /// Asserts that a majority of the servers store `expected`, where `None` means no key. One
+    /// server may have missed the last request, because `redlock` only waits 200 ms for it.
     #[track_caller]
     pub(crate) fn assert_holder(&self, name: &str, expected: Option<&str>) {
         let holders = self.holders(name);
-        let late: Vec<_> = holders
+        let lagging: Vec<_> = holders
             .iter()
             .filter(|holder| holder.as_deref() != expected)
             .collect();
-        assert!(late.len() <= 1, "{holders:?}, not {expected:?}");
+        assert!(lagging.len() <= 1, "expected {expected:?}, got {holders:?}");
         assert!(
-            expected.is_none() || late.iter().all(|holder| holder.is_none()),
+            expected.is_none() || lagging.iter().all(|holder| holder.is_none()),
             "{holders:?}"
         );
     }
 
-    /// The remaining TTL of a key on each server that has it.
+    /// Returns the key's remaining TTL on each server that has the key.
     pub(crate) fn remaining_ttls(&self, name: &str) -> Vec<Duration> {
         let remaining = |server: &Server| -> Option<u64> {
             let millis: i64 = server.cmd(&["PTTL", name]).unwrap();
@@ -113,16 +114,16 @@ impl TestCli {
     pub(crate) fn wait_for_renewal(&self, name: &str, ttl: Duration) {
         // Without renewal, the keys would have expired by this time. The margin covers the servers'
         // rounding to milliseconds.
-        let first_end = Instant::now() + ttl + Duration::from_millis(10);
+        let original_expiry = Instant::now() + ttl + Duration::from_millis(10);
         wait_until("the lock is renewed", || {
             let now = Instant::now();
             let ttls = self.remaining_ttls(name);
             assert!(!ttls.is_empty(), "no renewal within the TTL");
-            ttls.len() == self.servers.len() && ttls.iter().all(|ttl| now + *ttl > first_end)
+            ttls.len() == self.servers.len() && ttls.iter().all(|ttl| now + *ttl > original_expiry)
         });
     }
 
-    /// Compiles C code to a library for `LD_PRELOAD`, and returns its path.
+    /// Compiles C code into a shared library for `LD_PRELOAD` and returns its path.
     #[cfg(target_os = "linux")]
     pub(crate) fn compile_library(&self, code: &str) -> std::path::PathBuf {
         let source = self.servers[0].dir().join("preload.c");
@@ -136,7 +137,7 @@ impl TestCli {
         library
     }
 
-    /// Makes all servers delay writes, so that no lock is renewed.
+    /// Pauses writes on every server, which blocks renewals.
     pub(crate) fn pause_writes(&self) {
         for server in self.servers.iter() {
             server
@@ -145,11 +146,11 @@ impl TestCli {
         }
     }
 
-    pub(crate) fn stop_servers(&self) {
-        self.servers.iter().for_each(Server::stop);
+    pub(crate) fn suspend_servers(&self) {
+        self.servers.iter().for_each(Server::suspend);
     }
 
-    pub(crate) fn continue_servers(&self) {
+    pub(crate) fn resume_servers(&self) {
         self.servers.iter().for_each(Server::resume);
     }
 }
@@ -164,7 +165,7 @@ impl CommandOutput {
         }
     }
 
-    /// A field of the JSON object on standard output.
+    /// Parses stdout as a JSON object and returns the given field.
     pub(crate) fn json(&self, key: &str) -> serde_json::Value {
         let object: serde_json::Value =
             serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"));
@@ -172,13 +173,13 @@ impl CommandOutput {
     }
 }
 
-/// Prepares a command without servers, and with [`LONG_TIMEOUT`]. A `--node-timeout` in `args` overrides
-/// it.
+/// Builds a command that uses [`NODE_TIMEOUT_ARG`] but has no nodes configured. Pass
+/// `--node-timeout` in `args` to override the timeout.
 pub(crate) fn redlock(args: &[&str]) -> Command {
-    isolated(&[&[LONG_TIMEOUT], args].concat())
+    isolated(&[&[NODE_TIMEOUT_ARG], args].concat())
 }
 
-/// Prepares a command that the settings of the test's environment do not affect.
+/// Builds a command that is isolated from the test runner's environment.
 pub(crate) fn isolated(args: &[&str]) -> Command {
     // Isolate the command from how the tests were started: in a terminal, under `nohup` (which
     // ignores SIGHUP), or as a background job (which ignores SIGINT).
@@ -193,7 +194,7 @@ pub(crate) fn isolated(args: &[&str]) -> Command {
     command
 }
 
-/// A running command. Dropping it ends the process.
+/// A running command that is terminated on drop.
 #[derive(Debug)]
 pub(crate) struct RunningCommand {
     process: Child,
@@ -224,18 +225,18 @@ impl RunningCommand {
 
     /// Waits for the next line on standard output.
     pub(crate) fn next_line(&mut self) -> String {
-        match self.lines.recv_timeout(LONG) {
+        match self.lines.recv_timeout(TEST_TIMEOUT) {
             Ok(line) => line.trim().to_owned(),
             Err(RecvTimeoutError::Timeout) => {
                 self.terminate();
                 panic!(
-                    "no line was printed within {LONG:?}: {}",
+                    "no line was printed within {TEST_TIMEOUT:?}: {}",
                     self.read_stderr()
                 )
             }
             Err(RecvTimeoutError::Disconnected) => {
                 let (code, stderr) = self.wait();
-                panic!("no line was printed: {code:?} {stderr}")
+                panic!("exited without printing a line: {code:?} {stderr}")
             }
         }
     }
@@ -251,7 +252,7 @@ impl RunningCommand {
     }
 
     /// Waits for the process to exit, and returns its exit code and standard error. Fails the test
-    /// if the process does not exit by itself within [`LONG`].
+    /// if the process does not exit by itself within [`TEST_TIMEOUT`].
     #[track_caller]
     pub(crate) fn wait(&mut self) -> (Option<i32>, String) {
         let start = Instant::now();
@@ -259,9 +260,12 @@ impl RunningCommand {
             if let Some(status) = self.process.try_wait().unwrap() {
                 return (exit_code(status), self.read_stderr());
             }
-            if start.elapsed() > LONG {
+            if start.elapsed() > TEST_TIMEOUT {
                 self.terminate();
-                panic!("no exit within {LONG:?}: {}", self.read_stderr());
+                panic!(
+                    "still running after {TEST_TIMEOUT:?}: {}",
+                    self.read_stderr()
+                );
             }
             thread::sleep(Duration::from_millis(5));
         }
@@ -275,11 +279,11 @@ impl RunningCommand {
         stderr
     }
 
-    /// Sends SIGTERM first, so that the process can end its children.
+    /// Terminates the process, trying SIGTERM first so that it can stop its children.
     #[cfg(unix)]
     fn terminate(&mut self) {
         let start = Instant::now();
-        while self.process.try_wait().unwrap().is_none() && start.elapsed() < LONG / 4 {
+        while self.process.try_wait().unwrap().is_none() && start.elapsed() < TEST_TIMEOUT / 4 {
             self.signal(rustix::process::Signal::TERM);
             thread::sleep(Duration::from_millis(50));
         }
@@ -301,7 +305,7 @@ impl Drop for RunningCommand {
     }
 }
 
-/// The exit code, or 128 + n after signal n, as in a shell.
+/// Returns the exit code. As in a shell, termination by signal `n` is reported as `128 + n`.
 fn exit_code(status: ExitStatus) -> Option<i32> {
     #[cfg(unix)]
     if let Some(signal) = std::os::unix::process::ExitStatusExt::signal(&status) {
@@ -313,7 +317,10 @@ fn exit_code(status: ExitStatus) -> Option<i32> {
 pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < LONG, "not within {LONG:?}: {description}");
+        assert!(
+            start.elapsed() < TEST_TIMEOUT,
+            "timed out after {TEST_TIMEOUT:?} waiting until {description}"
+        );
         thread::sleep(Duration::from_millis(5));
     }
 }

@@ -1,14 +1,14 @@
-//! `run` in a terminal.
+//! Tests terminal input and job control under `run`, using a pseudoterminal and real Redis servers.
 
 use std::{
     io::{PipeWriter, Write, pipe},
     process::Command,
 };
 
-use crate::support::{LONG_TIMEOUT, RunningCommand, TestCli, wait_until};
+use crate::support::{NODE_TIMEOUT_ARG, RunningCommand, TestCli, wait_until};
 
-/// Runs a shell command in a new terminal. `$REDLOCK` is the program, and `$TIMEOUT` is
-/// [`LONG_TIMEOUT`].
+/// Runs a shell command in a new terminal, with `$REDLOCK` set to the binary's path and `$TIMEOUT`
+/// to [`NODE_TIMEOUT_ARG`].
 fn start_in_terminal(cli: &TestCli, shell_command: &str) -> (RunningCommand, PipeWriter) {
     let (input, keyboard) = pipe().unwrap();
     // The tests may have been started in the background, where Ctrl-C is ignored.
@@ -29,20 +29,20 @@ fn start_in_terminal(cli: &TestCli, shell_command: &str) -> (RunningCommand, Pip
         .env("REDLOCK_NODES", cli.servers.urls().join(" "))
         .env("PS1", "")
         .env("LC_ALL", "C");
-    command.env("TIMEOUT", LONG_TIMEOUT);
+    command.env("TIMEOUT", NODE_TIMEOUT_ARG);
     (RunningCommand::start(&mut command), keyboard)
 }
 
-/// Waits for a line that starts with this text. Other lines are skipped, because the terminal
-/// echoes its input.
-fn wait_for_line(running: &mut RunningCommand, start: &str) {
-    while !running.next_line().starts_with(start) {}
+/// Waits for a line that starts with `prefix`, skipping other lines because the terminal echoes its
+/// input.
+fn wait_for_line(running: &mut RunningCommand, prefix: &str) {
+    while !running.next_line().starts_with(prefix) {}
 }
 
-/// Types Ctrl-Z when the command has the terminal, which it shows by reading a line.
+/// Types Ctrl-Z once the command has read a line, which proves that it's in the foreground.
 ///
-/// A command that reads before `run` has handed over the terminal is stopped for a moment. The
-/// SIGCONT that follows discards a Ctrl-Z that was typed in between.
+/// A command that reads before `run` hands over the terminal is briefly suspended, and the SIGCONT
+/// that resumes it would discard a Ctrl-Z typed in the meantime.
 fn suspend(running: &mut RunningCommand, keyboard: &mut PipeWriter) {
     wait_for_line(running, "started");
     writeln!(keyboard).unwrap();
@@ -50,17 +50,17 @@ fn suspend(running: &mut RunningCommand, keyboard: &mut PipeWriter) {
     keyboard.write_all(CTRL_Z).unwrap();
 }
 
-/// The part of a script that [`suspend`] talks to. Afterwards, `$a` is the next line of input.
-const SUSPENDED: &str = "echo started; read a </dev/tty; echo ready; read a </dev/tty";
+/// The script fragment that [`suspend`] interacts with. It leaves the next line of input in `$a`.
+const SUSPEND_SCRIPT: &str = "echo started; read a </dev/tty; echo ready; read a </dev/tty";
 const SHELL: &str = "bash --norc --noediting -i";
 const CTRL_C: &[u8] = b"\x03";
 const CTRL_Z: &[u8] = b"\x1a";
 
 #[test]
-fn the_command_can_read_from_the_terminal() {
+fn command_can_read_from_terminal() {
     let cli = TestCli::start();
     for (input, pipeline) in [("", ""), ("</dev/tty", ""), ("</dev/tty", "| cat")] {
-        // Each round has its own name, because a slow server may still store the previous key.
+        // Use a new name for each iteration, because a slow server may still have the previous key.
         let command = format!(
             "\"$REDLOCK\" run $TIMEOUT a$$ -- sh -c 'echo ready; read a {input}; echo \"got $a\"' {pipeline}"
         );
@@ -73,7 +73,7 @@ fn the_command_can_read_from_the_terminal() {
 }
 
 #[test]
-fn a_script_can_read_from_the_terminal_after_the_command() {
+fn calling_script_can_read_from_terminal_after_run() {
     let cli = TestCli::start();
     let script = "\"$REDLOCK\" run $TIMEOUT a -- true; echo ready; read a; echo \"got $a\"";
     let (mut running, mut keyboard) = start_in_terminal(&cli, script);
@@ -88,7 +88,7 @@ fn ctrl_z_suspends_the_command_and_returns_to_the_shell() {
     let cli = TestCli::start();
     let (mut running, mut keyboard) = start_in_terminal(&cli, SHELL);
     for nested in ["", "\"$REDLOCK\" run $TIMEOUT b --"] {
-        let script = format!("sh -c '{SUSPENDED}; echo \"got $a\"'");
+        let script = format!("sh -c '{SUSPEND_SCRIPT}; echo \"got $a\"'");
         writeln!(
             keyboard,
             "\"$REDLOCK\" run $TIMEOUT a --pass-nodes --ttl 10m -- {nested} {script}"
@@ -103,16 +103,17 @@ fn ctrl_z_suspends_the_command_and_returns_to_the_shell() {
     assert_eq!(running.wait().0, Some(7));
 }
 
-/// The terminal suspends only the group in the foreground, but the lock is no longer renewed.
+/// The terminal only suspends the foreground process group. Since renewals stop, the other groups
+/// must be suspended too.
 #[cfg(target_os = "linux")]
 #[test]
-fn ctrl_z_suspends_the_other_groups_of_the_command() {
+fn ctrl_z_suspends_descendant_process_groups() {
     use crate::descendants::state;
 
     let cli = TestCli::start();
     let (mut running, mut keyboard) = start_in_terminal(&cli, SHELL);
     let worker = r#"timeout 100 sh -c "echo worker \$\$; exec sleep 100""#;
-    let script = format!("sh -c '{worker} & read a </dev/tty; {SUSPENDED}'");
+    let script = format!("sh -c '{worker} & read a </dev/tty; {SUSPEND_SCRIPT}'");
     writeln!(
         keyboard,
         "\"$REDLOCK\" run $TIMEOUT a --ttl 10m -- {script}"
@@ -128,16 +129,16 @@ fn ctrl_z_suspends_the_other_groups_of_the_command() {
     wait_for_line(&mut running, "[1]+  Stopped");
     wait_until("the worker is suspended", || state(worker) == Some('T'));
     writeln!(keyboard, "fg; exit $?").unwrap();
-    wait_until("the worker continues", || state(worker) == Some('S'));
+    wait_until("the worker resumes", || state(worker) == Some('S'));
     writeln!(keyboard).unwrap();
     assert_eq!(running.wait().0, Some(0));
 }
 
 #[test]
-fn a_suspended_command_is_stopped_if_its_lock_has_ended() {
+fn suspended_command_is_stopped_if_lock_has_expired() {
     let cli = TestCli::start();
     let (mut running, mut keyboard) = start_in_terminal(&cli, SHELL);
-    let script = format!("sh -c '{SUSPENDED}; echo continued'");
+    let script = format!("sh -c '{SUSPEND_SCRIPT}; echo continued'");
     writeln!(
         keyboard,
         "\"$REDLOCK\" run a --ttl 2s --wait 1m -- {script}"
@@ -152,10 +153,10 @@ fn a_suspended_command_is_stopped_if_its_lock_has_ended() {
 /// A background process receives SIGTTIN when another process in its pipeline reads from the
 /// terminal.
 #[test]
-fn the_lock_is_not_suspended_if_another_program_needs_the_terminal() {
+fn sigttin_does_not_suspend_redlock() {
     let cli = TestCli::start();
     let (mut running, mut keyboard) = start_in_terminal(&cli, SHELL);
-    // The first signal shows that the command is supervised.
+    // The first signal confirms that `redlock` has started forwarding signals.
     let script = "trap \"kill -TTIN $PPID; kill -USR2 $PPID\" USR1; \
                   trap \"echo forwarded; exit\" USR2; \
                   kill -USR1 $PPID; while :; do sleep 0.01; done";
@@ -169,7 +170,7 @@ fn the_lock_is_not_suspended_if_another_program_needs_the_terminal() {
 }
 
 #[test]
-fn ctrl_c_ends_the_command_and_its_script() {
+fn ctrl_c_interrupts_command_and_calling_script() {
     let cli = TestCli::start();
     for shell in ["sh", "bash"] {
         let script =
@@ -184,9 +185,9 @@ fn ctrl_c_ends_the_command_and_its_script() {
 }
 
 #[test]
-fn sigint_for_redlock_alone_does_not_interrupt_its_script() {
+fn sigint_sent_only_to_redlock_does_not_interrupt_calling_script() {
     let cli = TestCli::start();
-    // With these handlers, the command ends by SIGINT only after another forwarded signal.
+    // With these handlers, the command only dies from SIGINT after a second signal is forwarded.
     let delayed = "$SIG{INT} = sub { kill TERM => getppid }; \
                    $SIG{TERM} = sub { $SIG{INT} = q(DEFAULT); kill INT => $$ };";
     for handlers in ["", delayed] {

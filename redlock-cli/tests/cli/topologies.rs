@@ -1,4 +1,4 @@
-//! Clusters, sentinels, TLS and quarantines.
+//! Tests the CLI's support for Redis Cluster, Sentinel, TLS and quarantine against real servers.
 
 use redlocks_tests::server::{Cluster, Options, Sentinel, Server};
 
@@ -8,14 +8,14 @@ fn run(url: &str, args: &[&str]) -> CommandOutput {
     CommandOutput::new(redlock(args).env("REDLOCK_NODES", url).output().unwrap())
 }
 
-/// Acquires locks, lists them, and returns what `doctor` prints.
+/// Asserts that `lock`, `list` and `doctor` succeed, and returns `doctor`'s output.
 fn assert_commands_work(url: &str, options: &[&str]) -> String {
     let run = |args: &[&str]| {
         let output = run(url, &[args, options].concat());
         assert_eq!(output.code, Some(0), "{args:?}: {output:?}");
         output.stdout
     };
-    // In a cluster of three masters, each gets one of these names.
+    // In a three-master cluster, each of these names hashes to a different master.
     for name in ["a", "b", "c"] {
         run(&["lock", name, "10m"]);
     }
@@ -24,7 +24,7 @@ fn assert_commands_work(url: &str, options: &[&str]) -> String {
 }
 
 #[test]
-fn a_cluster_works_with_its_url_and_fails_with_that_of_a_member() {
+fn cluster_url_works_and_member_url_is_rejected() {
     let cluster = Cluster::start().unwrap();
     for (name, value) in [("maxmemory", "1gb"), ("maxmemory-policy", "volatile-lru")] {
         cluster[2]
@@ -68,7 +68,7 @@ fn one_cluster_listed_as_three_urls_is_rejected() {
 }
 
 #[test]
-fn sentinels_work_with_their_url() {
+fn commands_work_with_sentinel_url() {
     let mut deployment = Sentinel::start(0, 1).unwrap();
     let port = deployment.sentinels()[0].port();
     assert_commands_work(
@@ -78,7 +78,7 @@ fn sentinels_work_with_their_url() {
 }
 
 #[test]
-fn a_private_authority_and_a_client_certificate_work() {
+fn tls_works_with_private_ca_and_client_certificate() {
     let server = Options::new()
         .tls()
         .args(["--tls-auth-clients", "yes"])
@@ -108,23 +108,26 @@ fn a_private_authority_and_a_client_certificate_work() {
 }
 
 #[test]
-fn a_quarantine_replaces_persistence_for_the_strict_setting() {
+fn strict_mode_accepts_quarantine_instead_of_persistence() {
     let server = Server::start().unwrap();
     let rejected = run(&server.url(), &["lock", "a", "10m", "--strict"]);
     assert!(
         rejected.stderr.contains("can lose held locks"),
         "{rejected:?}"
     );
-    let waiting = run(
+    let quarantined = run(
         &server.url(),
         &["lock", "a", "10m", "--strict", "--quarantine", "10m"],
     );
-    assert!(waiting.stderr.contains("is in quarantine"), "{waiting:?}");
-    assert_eq!([rejected.code, waiting.code], [Some(3); 2]);
+    assert!(
+        quarantined.stderr.contains("is in quarantine"),
+        "{quarantined:?}"
+    );
+    assert_eq!([rejected.code, quarantined.code], [Some(3); 2]);
 }
 
 #[test]
-fn a_cluster_of_one_server_works() {
+fn commands_work_with_single_server_cluster() {
     let cluster = Cluster::with(1, &Options::new()).unwrap();
     let url = format!("redis-cluster://127.0.0.1:{}", cluster[0].port());
     assert_commands_work(&url, &[]);

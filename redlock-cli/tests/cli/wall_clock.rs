@@ -1,10 +1,11 @@
-//! A wall clock that is set forward ends neither a wait nor a lock.
+//! Verifies that forward wall-clock jumps neither cut a wait short nor expire a lock, using real
+//! Redis servers and a fake clock in the CLI process.
 
 use std::time::{Duration, Instant};
 
 use crate::support::{RunningCommand, TestCli};
 
-/// A library that sets the wall clock of a process forward by an hour, ten times a second.
+/// An `LD_PRELOAD` library that advances the wall clock by an hour every 100 ms.
 const JUMPING_CLOCK: &str = r"
     #include <sys/syscall.h>
     #include <time.h>
@@ -23,10 +24,10 @@ const JUMPING_CLOCK: &str = r"
 ";
 
 #[test]
-fn a_wait_lasts_until_its_timeout() {
+fn clock_jump_does_not_cut_wait_short() {
     let cli = TestCli::start();
     let library = cli.compile_library(JUMPING_CLOCK);
-    // Without notifications, the waiter reads its clock for each attempt.
+    // Disable notifications so that the waiter polls, reading its clock on every attempt.
     for server in cli.servers.iter() {
         server
             .cmd::<()>(&["ACL", "SETUSER", "default", "-subscribe"])
@@ -48,7 +49,7 @@ fn a_wait_lasts_until_its_timeout() {
 }
 
 #[test]
-fn a_held_lock_stays_held() {
+fn clock_jump_does_not_expire_held_lock() {
     let cli = TestCli::start();
     let library = cli.compile_library(JUMPING_CLOCK);
 

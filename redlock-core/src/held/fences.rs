@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_fences_are_kept_for_a_limited_number_of_resources() {
+    fn cache_keeps_highest_fences_and_is_bounded() {
         let resource = |number: usize| Resource::try_new(number.to_string()).unwrap();
         let fences = FenceCache::default();
         fences.record_issued(&resource(0), Fence::new(7));

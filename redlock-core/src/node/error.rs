@@ -143,28 +143,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_message_names_node_problem_and_cause() {
+    fn message_includes_node_failure_and_cause() {
         let refused = std::io::Error::other("connection refused");
         let error = NodeError::new("d", FailureKind::Unreachable)
             .with_delivery(Delivery::NotSent)
             .with_source(refused);
         assert_eq!(error.to_string(), "d unreachable: connection refused");
         assert_eq!(error.cause().unwrap().to_string(), "connection refused");
-        assert!(error.source().is_none(), "the message has it already");
+        assert!(
+            error.source().is_none(),
+            "the message already includes the cause"
+        );
         assert_eq!(error.delivery(), Delivery::NotSent);
         assert_eq!(error.label(), "d");
 
-        let late = NodeError::timed_out("e", Duration::from_millis(50));
-        assert_eq!(late.to_string(), "e timed out after 50 ms");
+        let timeout = NodeError::timed_out("e", Duration::from_millis(50));
+        assert_eq!(timeout.to_string(), "e timed out after 50 ms");
         assert_eq!(
-            late.failure(),
+            timeout.failure(),
             Failure {
                 kind: FailureKind::TimedOut,
                 delivery: Delivery::Unknown
             }
         );
-        assert!(late.cause().is_none());
-        assert!(late.quarantine().is_none());
+        assert!(timeout.cause().is_none());
+        assert!(timeout.quarantine().is_none());
 
         let remaining = Duration::from_millis(11_200);
         let restarted = NodeError::quarantined("a", remaining);

@@ -1,4 +1,4 @@
-//! Values and shorthands that this module's tests share.
+//! Shared fixtures for the protocol rules' unit tests.
 
 use super::{Attempt, AttemptProgress, Drift, HeldLock, NodeSet, Quorum, Responses, Timing};
 use crate::types::NodeResponse;
@@ -6,8 +6,7 @@ pub(super) use crate::types::fixtures::{
     FAILED, GRANTED, HELD_BY_ANOTHER, MS, NOT_HELD, NOT_SENT, at, ttl,
 };
 
-/// The validity in milliseconds of a lock with a TTL of 1000 ms and the default drift of 1 % plus 2
-/// ms.
+/// The validity, in milliseconds, for a 1000 ms TTL and the default drift allowance (1% + 2 ms).
 pub(super) const VALIDITY: u64 = 988;
 
 pub(super) fn quorum(nodes: usize) -> Quorum {
@@ -27,13 +26,13 @@ pub(super) fn responses(per_node: &[NodeResponse]) -> Responses {
     responses
 }
 
-/// A lock on three nodes, requested at `at(0)` with a TTL of 1000 ms. Nodes 0 and 1 have granted
-/// it, and node 2 has not responded.
+/// Returns a three-node lock requested at `at(0)` with a 1000 ms TTL. Nodes 0 and 1 have granted
+/// it, and node 2 hasn't responded.
 pub(super) fn held_lock() -> HeldLock {
     held_lock_with(Timing::new(Drift::default()))
 }
 
-/// [`held_lock`] with another timing.
+/// Returns a [`held_lock`] with custom timing.
 pub(super) fn held_lock_with(timing: Timing) -> HeldLock {
     let mut attempt = Attempt::start(quorum(3), ttl(1000), timing, at(0));
     attempt.on_response(0, GRANTED, at(0));

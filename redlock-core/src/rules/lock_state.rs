@@ -108,7 +108,7 @@ mod tests {
         Token::try_from_bytes(name.as_bytes()).unwrap()
     }
 
-    /// The response from a node that has a key.
+    /// Returns the response from a node where `name` holds the key.
     fn held_by(name: &str, remaining: impl Into<Option<Duration>>) -> Option<KeyState> {
         Some(KeyState::Held {
             token: token(name),
@@ -123,14 +123,14 @@ mod tests {
         }
     }
 
-    /// The state according to responses that have just arrived, with exact clocks.
+    /// Computes the lock state from fresh responses, assuming no clock drift.
     fn state(responses: &[Option<KeyState>]) -> LockState {
         let drift = Drift::new(0.0, Duration::ZERO).unwrap();
         LockState::from_responses(quorum(responses.len()), responses, Duration::ZERO, drift)
     }
 
     #[test]
-    fn a_majority_determines_the_state() {
+    fn quorum_determines_lock_state() {
         let a = |millis| held_by("a", millis * MS);
         let b = || held_by("b", 5 * MS);
         let c = || held_by("c", 9 * MS);
@@ -190,14 +190,14 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_held_not_held_or_unknown() {
+    fn is_held_distinguishes_held_not_held_and_unknown() {
         assert_eq!(lock_held_by("a", MS).is_held(), Some(true));
         assert_eq!(LockState::Free.is_held(), Some(false));
         assert_eq!(LockState::Split.is_held(), Some(false));
         assert_eq!(LockState::Unknown.is_held(), None);
     }
 
-    /// The holder, and whether the resource is free, if the state of each node is known.
+    /// Returns the actual holder and whether the resource is free, given every node's state.
     fn truth(keys: &[KeyState]) -> (Option<Token>, bool) {
         let is_majority = |count: usize| count * 2 > keys.len();
         let tokens = keys.iter().filter_map(|key| match key {
@@ -210,7 +210,7 @@ mod tests {
         (holder.cloned(), is_majority(free))
     }
 
-    /// All sequences of `length` elements drawn from `items`, with repetition.
+    /// Returns all sequences of `length` elements drawn from `items`, with repetition.
     fn sequences<T: Clone>(items: &[T], length: usize) -> Vec<Vec<T>> {
         (0..length).fold(vec![Vec::new()], |sequences, _| {
             let extended = sequences.iter().flat_map(|sequence| {
@@ -222,8 +222,8 @@ mod tests {
         })
     }
 
-    /// Compares the result with the truth for every combination of responses from up to five nodes,
-    /// and every state that the other nodes could have.
+    /// Compares the result with the ground truth for every combination of responses from up to five
+    /// nodes, and every state the unresponsive nodes could be in.
     #[test]
     fn state_is_correct_regardless_of_missing_responses() {
         let possible_responses = [
@@ -261,7 +261,7 @@ mod tests {
                     let is_holder =
                         |(holder, _): &(Option<Token>, _)| *holder == Some(token.clone());
                     assert!(truths.iter().all(is_holder), "{responses:?}");
-                    // A majority has the key until this time, and not any longer.
+                    // A majority keeps the key for exactly this long.
                     let remaining = remaining.unwrap();
                     let has_majority_at = |elapsed: Duration| {
                         let has_key = |response: &&Option<KeyState>| {

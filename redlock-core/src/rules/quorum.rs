@@ -163,7 +163,7 @@ mod tests {
     use crate::rules::fixtures::{nodes, quorum};
 
     #[test]
-    fn between_1_and_64_nodes_are_possible() {
+    fn node_count_must_be_between_1_and_64() {
         assert!(Quorum::new(1).is_ok() && Quorum::new(64).is_ok());
         for count in [0, 65, 255, 256, 1000] {
             assert!(Quorum::new(count).is_err(), "{count}");
@@ -171,15 +171,15 @@ mod tests {
     }
 
     #[test]
-    fn the_set_of_all_nodes_has_each_index() {
+    fn all_contains_every_node_index() {
         for nodes in 1..=Quorum::MAX_NODES {
             assert!(quorum(nodes).all().iter().eq(0..nodes), "{nodes} nodes");
         }
     }
 
-    /// Checks every pair of node sets of up to 9 nodes.
+    /// Covers every pair of node sets for up to 9 nodes.
     #[test]
-    fn any_two_majorities_share_a_node_and_a_blocking_minority_prevents_both() {
+    fn quorums_intersect_and_blocking_minority_prevents_quorum() {
         for nodes in 1..=9_usize {
             let quorum = quorum(nodes);
             let sets = || (0..1_u64 << nodes).map(NodeSet);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn majorities_have_the_sizes_that_redlock_specifies() {
+    fn quorum_sizes_match_redlock_spec() {
         for (nodes, majority, blocking_minority) in [
             (1, 1, 1),
             (2, 2, 1),
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_set_behaves_like_a_set() {
+    fn node_set_operations() {
         let mut set = nodes([0, 3, 63]);
         assert_eq!(set.iter().collect::<Vec<_>>(), [0, 3, 63]);
         assert_eq!(format!("{set:?}"), "{0, 3, 63}");

@@ -112,7 +112,7 @@ mod tests {
     };
 
     #[test]
-    fn a_majority_or_a_blocking_minority_determines_the_outcome() {
+    fn quorum_or_blocking_minority_determines_outcome() {
         use NodeResponse::Pending;
         use ReleaseOutcome::{Expired, Released, TakenByAnother, Unknown};
         for (per_node, outcome) in [
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn any_vote_ends_the_retries() {
+    fn any_vote_stops_retries() {
         for response in [GRANTED, NOT_HELD, HELD_BY_ANOTHER] {
             let mut retry = ReleaseRetry::new(at(0), at(1000));
             assert_eq!(retry.on_response(response, at(0)), None);
@@ -149,7 +149,10 @@ mod tests {
         let mut retries = vec![];
         while let Some(next) = retry.on_response(FAILED, now) {
             retries.push(next);
-            assert!(next > now && retries.len() < 10, "endless: {retries:?}");
+            assert!(
+                next > now && retries.len() < 10,
+                "retries never stop: {retries:?}"
+            );
             now = next;
         }
         assert_eq!(retries, [50, 150, 350, 750, 1550, 2550, 3550].map(at));

@@ -129,7 +129,7 @@ mod tests {
         fixtures::{MS, at, ttl},
     };
 
-    /// The schedule of a lock with a TTL of 3 s, which is valid for 2968 ms.
+    /// Returns the schedule for a lock with a 3 s TTL, which is valid for 2968 ms.
     fn schedule(
         renewal: Renewal,
         node_timeout: Duration,
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_interval_is_a_third_of_the_ttl_and_shorter_with_a_long_node_timeout() {
+    fn default_interval_is_third_of_ttl_unless_node_timeout_is_long() {
         let interval = |node_timeout| {
             schedule(Renewal::default(), node_timeout)
                 .unwrap()
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interval_that_could_be_too_late_is_rejected() {
+    fn zero_or_too_long_interval_is_rejected() {
         assert!(schedule(Renewal::every(2867 * MS), 100 * MS).is_ok());
         let error = schedule(Renewal::every(2868 * MS), 100 * MS).unwrap_err();
         assert_eq!(
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn random_numbers_shorten_an_interval_by_a_tenth_and_a_retry_by_half() {
+    fn jitter_shortens_interval_and_retry_delay() {
         let schedule = RenewalSchedule {
             interval: 1000 * MS,
         };

@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_response_of_a_node_counts() {
+    fn only_first_response_per_node_counts() {
         let mut responses = responses(&[FAILED, NodeResponse::Pending, NodeResponse::Pending]);
         responses.record(0, GRANTED);
         responses.record(7, GRANTED);
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_is_free_when_its_last_node_is_free() {
+    fn majority_is_free_when_its_last_node_is_free() {
         for (per_node, free_in) in [
             (
                 &[held_for(30), held_for(10), held_for(20)][..],
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_decided_by_the_first_response_that_makes_the_outcome_certain() {
+    fn round_is_decided_as_soon_as_outcome_is_certain() {
         use RoundOutcome::{Granted, Refused, Unavailable};
         const REFUSED: NodeResponse = HELD_BY_ANOTHER;
         for (responses, outcome, needed) in [
@@ -388,10 +388,10 @@ mod tests {
         }
     }
 
-    /// Tries every order of all possible responses of up to five nodes.
+    /// Covers every response in every order for up to five nodes.
     #[test]
-    fn a_round_is_decided_as_early_as_possible_and_never_changes_its_outcome() {
-        fn check(round: &Round, pending: usize) {
+    fn round_outcome_is_prompt_and_final_for_every_response_order() {
+        fn assert_outcomes(round: &Round, pending: usize) {
             let responses = &round.responses;
             let quorum = responses.quorum();
             let granted = responses.granted().len();
@@ -400,7 +400,7 @@ mod tests {
                 RoundOutcome::Undecided => {
                     assert!(
                         granted < quorum.majority() && is_possible,
-                        "too late: {responses:?}"
+                        "round should already be decided: {responses:?}"
                     );
                 }
                 RoundOutcome::Granted => assert!(granted >= quorum.majority(), "{responses:?}"),
@@ -424,7 +424,7 @@ mod tests {
                     let mut next = round.clone();
                     next.record(node, response, at(0));
                     if round.outcome() == RoundOutcome::Undecided {
-                        check(&next, pending - 1);
+                        assert_outcomes(&next, pending - 1);
                     } else {
                         assert_eq!(next.outcome(), round.outcome());
                     }
@@ -432,7 +432,7 @@ mod tests {
             }
         }
         for nodes in 1..=5 {
-            check(&Round::new(quorum(nodes), no_deadline()), nodes);
+            assert_outcomes(&Round::new(quorum(nodes), no_deadline()), nodes);
         }
     }
 
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_at_the_deadline_is_too_late() {
+    fn quorum_reached_at_deadline_is_too_late() {
         let deadline = at(10);
         let outcome = |now| {
             let mut round = Round::new(quorum(1), deadline);

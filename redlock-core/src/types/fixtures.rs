@@ -1,4 +1,4 @@
-//! Values and shorthands for unit tests.
+//! Shared fixtures for unit tests.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub(crate) const fn failed(delivery: Delivery) -> NodeResponse {
     })
 }
 
-/// The moment this many milliseconds after the start of the test, which is not the clock's origin.
+/// Returns the moment `millis` milliseconds into the test, which starts after the clock's origin.
 pub(crate) fn at(millis: u64) -> Moment {
     Moment::from_duration(Duration::from_secs(5) + Duration::from_millis(millis))
 }

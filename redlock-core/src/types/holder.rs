@@ -104,7 +104,7 @@ mod tests {
     use crate::types::Owner;
 
     #[test]
-    fn a_holder_shows_its_label_or_its_process_and_the_age_of_the_lock() {
+    fn holder_displays_owner_or_process_and_lock_age() {
         let acquired_at = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let random = Token::from_random([7; Token::RANDOM_BYTES]);
         let label = Owner::try_new("a=b@c").unwrap();

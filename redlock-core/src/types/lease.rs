@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_contains_what_was_known_about_the_lock() {
+    fn lease_accessors_reflect_lock_state() {
         let lease = lease(b"abc");
         assert_eq!(lease.resource().as_str(), "a");
         assert_eq!(lease.token().as_bytes(), b"abc");
@@ -303,7 +303,7 @@ mod tests {
         }
 
         #[test]
-        fn a_fence_is_serialized_as_a_number_within_its_limit() {
+        fn fence_serializes_as_range_checked_number() {
             assert_eq!(serde_json::to_string(&Fence::new(7)).unwrap(), "7");
             let read = |json| serde_json::from_str::<Fence>(json).ok();
             assert_eq!(read("9007199254740991"), Some(Fence::MAX));
@@ -334,7 +334,7 @@ mod tests {
         }
 
         #[test]
-        fn a_lost_lease_stays_lost() {
+        fn loss_reason_round_trips() {
             for (reason, text) in [
                 (LossReason::Expired, "expired"),
                 (LossReason::QuorumLost, "quorum_lost"),

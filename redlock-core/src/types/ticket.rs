@@ -129,9 +129,9 @@ mod tests {
     use super::*;
     use crate::types::{Token, fixtures::MS};
 
-    /// Clients of other versions recognise a reservation by its prefix.
+    /// Other client versions recognize a reservation by its prefix.
     #[test]
-    fn a_reservation_has_the_documented_value_and_is_not_a_token() {
+    fn reservation_has_the_documented_value_and_is_not_a_token() {
         let ticket = Ticket::after(41, 7, 100 * MS);
         let value = ticket.to_value();
         assert_eq!(value, "redlocks:reserved:000000000000042:0000000007:00100");

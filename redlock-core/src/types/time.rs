@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn adding_a_duration_to_a_moment_can_be_undone() {
+    fn moment_arithmetic_round_trips() {
         let start = Moment::from_duration(17 * NANOSECOND);
         let end = start.saturating_add(5 * MS);
         assert_eq!(end.duration_since(start), 5 * MS);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_is_between_a_millisecond_and_a_hundred_years() {
+    fn ttl_must_be_between_1ms_and_100_years() {
         assert!(Ttl::try_new(Ttl::MIN.get()).is_ok() && Ttl::try_new(Ttl::MAX.get()).is_ok());
         for ttl in [Duration::ZERO, MS - NANOSECOND] {
             assert!(Ttl::try_new(ttl).is_err(), "{ttl:?}");
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_is_rounded_up_to_milliseconds() {
+    fn ttl_is_rounded_up_to_milliseconds() {
         for (nanos, millis) in [
             (1_000_000, 1),
             (1_000_001, 2),

@@ -1,4 +1,4 @@
-//! The model's client, which acts on the decisions of the protocol rules as `Redlock` does.
+//! The model's client, which drives the protocol rules the same way `Redlock` does.
 
 use std::{mem, time::Duration};
 
@@ -85,11 +85,11 @@ impl World {
                     granted: NodeSet::EMPTY,
                     is_decided: false,
                 });
-                state.forget(i, Operation::EarlierExtend);
+                state.abandon_extension(i, Operation::EarlierExtend);
                 if keeps_earlier {
                     state.mark_as_earlier(i);
                 }
-                state.forget(i, Operation::Extend);
+                state.abandon_extension(i, Operation::Extend);
                 state.send(i, Operation::Extend, asked);
             }
             Err(loss) => state.end_lock(i, loss.release),
@@ -102,8 +102,8 @@ impl World {
         });
     }
 
-    /// The client receives an answer, or learns that a request has failed.
-    pub(crate) fn answered(&self, state: &mut State, call: Call, response: NodeResponse) {
+    /// Handles a node's response or a failed request.
+    pub(crate) fn on_response(&self, state: &mut State, call: Call, response: NodeResponse) {
         if call.operation == Operation::Release {
             let mut retry = ReleaseRetry::new(at(0), at(u8::MAX));
             if retry.on_response(response, at(state.now)).is_some() {
@@ -177,7 +177,7 @@ impl World {
 
     fn progress(&self, state: &mut State, i: usize, progress: AttemptProgress) {
         match progress {
-            // The locks of this model have no fencing token.
+            // Locks in this model aren't fenced.
             AttemptProgress::Undecided | AttemptProgress::RaiseFence(..) => {}
             AttemptProgress::Granted(lock) => {
                 if !lock.is_valid(at(state.now)) {
@@ -194,7 +194,7 @@ impl World {
         }
     }
 
-    /// Passes a node's response to the extension rules, and checks their decision.
+    /// Advances the running extension with `step` and records any violation in the result.
     fn extension_step(
         &self,
         state: &mut State,
@@ -210,11 +210,11 @@ impl World {
         };
         let Some(running) = extension else { return };
         let majority = self.nodes / 2 + 1;
-        let old_end = lock.valid_until();
+        let old_expiry = lock.valid_until();
         let was_valid = lock.is_valid(at(now));
         let step = step(lock, running, now);
         let refused = running.extension.responses().refused().len();
-        if old_end > lock.valid_until() {
+        if old_expiry > lock.valid_until() {
             state.violation = Some(Violation::Shortened);
         } else if lock.is_valid(at(now)) && !was_valid {
             state.violation = Some(Violation::Revived);
@@ -235,7 +235,7 @@ impl World {
         }
     }
 
-    /// Ends a lock that the answers to an extension have shown to be lost.
+    /// Ends a lock that an extension found to be lost.
     fn lose(&self, state: &mut State, i: usize, loss: Loss) {
         let is_early = matches!(
             &state.clients[i].phase,
@@ -248,7 +248,7 @@ impl World {
         state.end_lock(i, loss.release);
     }
 
-    /// After an extension: restores the key on nodes that lack it.
+    /// Restores the key on the nodes where the current extension found it missing.
     fn restore_key(&self, state: &mut State, i: usize) {
         let now = at(state.now);
         if let Phase::Holding {
@@ -282,8 +282,8 @@ impl State {
         }
     }
 
-    /// Makes a client idle. Sends a release to the given nodes now, and to the others once they
-    /// have answered.
+    /// Returns a client to idle. Sends a release to the nodes in `release_now` immediately, and to
+    /// any pending nodes once they respond.
     fn clean_up(&mut self, i: usize, after: Ended, release_now: NodeSet) {
         let client = &mut self.clients[i];
         let token = token(i, client.attempts);
@@ -292,7 +292,7 @@ impl State {
         self.send_releases(token, release_now);
     }
 
-    /// Sets the requests of the current extension apart from those of the next one.
+    /// Tags the current extension's requests so they aren't mistaken for the next extension's.
     fn mark_as_earlier(&mut self, client: usize) {
         let token = token(client, self.clients[client].attempts);
         for call in &mut self.calls {
@@ -303,15 +303,15 @@ impl State {
         }
     }
 
-    /// Stops waiting for the answers to an extension. Its requests may still arrive.
-    fn forget(&mut self, client: usize, extension: Operation) {
+    /// Stops waiting for an extension's responses. Its requests may still be delivered.
+    fn abandon_extension(&mut self, client: usize, extension: Operation) {
         let token = token(client, self.clients[client].attempts);
         self.calls.retain_mut(|call| {
             if (call.token, call.operation) != (token, extension) {
                 return true;
             }
             let stage = mem::replace(&mut call.stage, Stage::Unawaited);
-            !matches!(stage, Stage::Answered(_))
+            !matches!(stage, Stage::Responded(_))
         });
     }
 
@@ -340,7 +340,7 @@ impl State {
 }
 
 impl Cleanup {
-    /// Whether cleanup needs this request's answer to decide if the node must get a release.
+    /// Returns whether cleanup needs this call's response to decide if the node needs a release.
     pub(crate) fn awaits(&self, call: &Call) -> bool {
         self.token == call.token
             && match &self.after {
@@ -349,7 +349,7 @@ impl Cleanup {
             }
     }
 
-    /// Processes a node's late response. Returns whether the node must get a release.
+    /// Handles a late response and returns whether the node needs a release.
     fn must_release(&mut self, call: Call, response: NodeResponse) -> bool {
         let node = usize::from(call.node);
         match &mut self.after {

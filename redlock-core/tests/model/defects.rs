@@ -1,44 +1,44 @@
-//! Deliberate defects of the model's nodes and tokens. The model checker must find their damage.
+//! Verifies that the model checker catches bugs injected into the model's nodes and tokens.
 
 use crate::{
-    alone,
-    explore::{find_violations, print_header},
-    properties::{EXCLUSION, MAJORITY_HAS_KEY},
+    explore::{assert_violations, print_header},
+    properties::{MAJORITY_HAS_KEY, MUTUAL_EXCLUSION},
+    run_serially,
     world::{TWO_NODES, World},
 };
 
-/// A bug in the code around the rules.
+/// A bug injected outside the protocol rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Defect {
-    /// All attempts of a client have the same token.
+    /// A client reuses one token for all its attempts.
     TokenReused,
-    /// A release deletes the key of another holder.
+    /// A release deletes another holder's key.
     UnconditionalDelete,
-    /// An extension with a shorter TTL shortens the life of the key.
+    /// Extending with a shorter TTL makes the key expire sooner.
     KeyShortened,
-    /// A claim of a reservation keeps the reservation's short expiry.
+    /// Claiming a reservation keeps the reservation's short expiry.
     ClaimKeepsExpiry,
 }
 
 #[test]
 #[ignore = "slow"]
 fn each_defect_is_detected() {
-    let _alone = alone();
+    let _serial = run_serially();
     let two_attempts = |end| World { end, ..TWO_NODES }.attempts(2);
     print_header("defect");
     for (defect, world) in [
         (Defect::TokenReused, two_attempts(0)),
         (Defect::UnconditionalDelete, two_attempts(1)),
-        (Defect::KeyShortened, TWO_NODES.with_a_short_extension()),
+        (Defect::KeyShortened, TWO_NODES.with_short_extension()),
         (
             Defect::ClaimKeepsExpiry,
             two_attempts(0).with_reservations(),
         ),
     ] {
-        find_violations(
+        assert_violations(
             &format!("{defect:?}"),
             &world.with_defect(defect),
-            &[EXCLUSION, MAJORITY_HAS_KEY],
+            &[MUTUAL_EXCLUSION, MAJORITY_HAS_KEY],
         );
     }
 }

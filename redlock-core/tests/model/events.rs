@@ -1,4 +1,4 @@
-//! The events that are possible in each state, and their effects.
+//! The model's transitions: which events are enabled in each state, and what they do.
 
 use redlock_core::{Delivery, Failure, FailureKind, NodeResponse};
 use stateright::{Model, Property};
@@ -6,7 +6,7 @@ use stateright::{Model, Property};
 use crate::{
     defects::Defect,
     properties,
-    state::{Answer, Call, Cleanup, Client, Node, Operation, Phase, Stage, State, token},
+    state::{Call, Cleanup, Client, Node, Operation, Phase, Response, Stage, State, token},
     world::{Data, Order, World},
 };
 
@@ -16,34 +16,35 @@ pub(crate) enum Event {
     Tick,
     /// A client starts an attempt.
     Start(usize),
-    /// The node timeout of an attempt expires.
+    /// An attempt's node timeout elapses.
     TimeOut(usize),
-    /// A client gives up an attempt.
+    /// A client cancels its attempt.
     Cancel(usize),
-    /// A client starts to extend its lock.
+    /// A client starts extending its lock.
     Extend(usize),
-    /// The node timeout of an extension expires.
+    /// An extension's node timeout elapses.
     ExtensionTimeOut(usize),
     /// A client releases its lock.
     Release(usize),
-    /// A client stops for good.
+    /// A client crashes and never recovers.
     Crash(usize),
     /// A node receives a request.
     Deliver {
         call: Call,
         expiry: Expiry,
-        repetition: Repetition,
+        duplication: Duplication,
         handover: Handover,
     },
-    /// A client receives an answer.
-    Answer(Call),
+    /// A client receives a response.
+    Receive(Call),
     /// A client learns that a request has failed.
     Fail(Call, Failed),
     /// A node restarts.
     Restart(usize),
 }
 
-/// Whether a reservation, or a key that is old enough to expire, is gone when a request arrives.
+/// Whether the node's key or reservation expires just before a request arrives. Keys can only
+/// expire once they're old enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expiry {
     NotExpired,
@@ -51,14 +52,14 @@ pub(crate) enum Expiry {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Repetition {
+pub(crate) enum Duplication {
     Once,
     /// The node will receive the same request again.
     AgainLater,
 }
 
-/// What a node's waiting queue does with a request. The model has no tickets: it explores every
-/// decision that a queue could make.
+/// How a node's wait queue handles a request. Instead of tracking tickets, the model explores every
+/// decision the queue could make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Handover {
     /// A release deletes the key, and a reserved node refuses an acquire.
@@ -71,11 +72,11 @@ pub(crate) enum Handover {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failed {
-    /// The request was not sent, and the client knows this.
+    /// The client knows that the request was never sent.
     NotSent,
-    /// The request or the answer was lost.
+    /// The request or its response was lost.
     Lost,
-    /// The request will still arrive.
+    /// The request is still in flight and will arrive later.
     Delayed,
 }
 
@@ -103,9 +104,9 @@ impl Model for World {
         if state.violation.is_some() {
             return;
         }
-        // Before the first attempt and after the last one, the time makes no difference.
+        // Time is irrelevant before the first attempt and after the last.
         let has_begun = state.clients[0].attempts > 0;
-        let has_ended = state.is_quiet()
+        let has_ended = state.is_quiescent()
             && state
                 .clients
                 .iter()
@@ -145,11 +146,11 @@ impl Model for World {
             Event::Deliver {
                 call,
                 expiry,
-                repetition,
+                duplication,
                 handover,
             } => {
                 state.remove(call);
-                if repetition == Repetition::AgainLater {
+                if duplication == Duplication::AgainLater {
                     state.faults.duplicates -= 1;
                     state.calls.push(Call {
                         stage: Stage::Unawaited,
@@ -158,10 +159,10 @@ impl Model for World {
                 }
                 self.deliver(&mut state, call, expiry, handover);
             }
-            Event::Answer(call) => {
+            Event::Receive(call) => {
                 state.remove(call);
-                if let Stage::Answered(answer) = call.stage {
-                    self.answered(&mut state, call, answer.into());
+                if let Stage::Responded(response) = call.stage {
+                    self.on_response(&mut state, call, response.into());
                 }
             }
             Event::Fail(call, failed) => {
@@ -186,14 +187,15 @@ impl Model for World {
     }
 }
 
-/// What can happen next.
+/// Event generation.
 impl World {
     fn client_events(&self, state: &State, i: usize, events: &mut Vec<Event>) {
         let Client {
             attempts, phase, ..
         } = &state.clients[i];
         match phase {
-            // Client 0 always starts first. The other order is symmetric and adds no new behaviour.
+            // Client 0 always starts first. The opposite order is symmetric and adds no new
+            // behavior.
             Phase::Idle if i > 0 && state.clients[0].attempts == 0 => {}
             Phase::Idle if *attempts < self.attempts[i] => events.push(Event::Start(i)),
             Phase::Idle | Phase::Crashed => {}
@@ -220,8 +222,8 @@ impl World {
     }
 
     fn call_events(&self, state: &State, call: Call, events: &mut Vec<Event>) {
-        if let Stage::Answered(_) = call.stage {
-            events.push(Event::Answer(call));
+        if let Stage::Responded(_) = call.stage {
+            events.push(Event::Receive(call));
         } else if self.can_arrive(state, &call) {
             self.delivery_events(state, call, events);
         }
@@ -250,15 +252,15 @@ impl World {
             events.push(Event::Deliver {
                 call,
                 expiry,
-                repetition: Repetition::Once,
+                duplication: Duplication::Once,
                 handover,
             });
             if state.faults.duplicates > 0 {
-                let repetition = Repetition::AgainLater;
+                let duplication = Duplication::AgainLater;
                 events.push(Event::Deliver {
                     call,
                     expiry,
-                    repetition,
+                    duplication,
                     handover,
                 });
             }
@@ -279,16 +281,16 @@ impl World {
         }
     }
 
-    /// Whether this request can be delivered now. Unless requests arrive in
-    /// [any order](Order::Any), the acquire is delivered first, and a release comes after all
-    /// requests that restore the key.
+    /// Returns whether this request can be delivered now. Unless the world allows
+    /// [reordering](Order::Any), the acquire arrives first, and a release arrives after any key
+    /// restores.
     fn can_arrive(&self, state: &State, call: &Call) -> bool {
         let must_arrive_first = |other: &Call| {
             (other.operation == Operation::Acquire
                 || (other.operation.sets_key() && call.operation == Operation::Release))
                 && other.node == call.node
                 && other.token == call.token
-                && !matches!(other.stage, Stage::Answered(_))
+                && !matches!(other.stage, Stage::Responded(_))
         };
         self.order == Order::Any
             || call.operation.sets_key()
@@ -296,7 +298,7 @@ impl World {
     }
 }
 
-/// What happens in the network and on the nodes.
+/// Network and node behavior.
 impl World {
     fn deliver(&self, state: &mut State, call: Call, expiry: Expiry, handover: Handover) {
         let node = &mut state.nodes[usize::from(call.node)];
@@ -304,8 +306,10 @@ impl World {
             node.clear();
         }
         let token = self.stored_token(call.token);
-        let answer = match call.operation {
-            operation if operation.sets_key() && node.quarantined_until > 0 => Answer::Quarantined,
+        let response = match call.operation {
+            operation if operation.sets_key() && node.quarantined_until > 0 => {
+                Response::Quarantined
+            }
             Operation::Acquire if handover == Handover::Claim => {
                 node.claim(token, self.expiry(state.now, self.validity), self.defect)
             }
@@ -325,7 +329,7 @@ impl World {
         };
         if call.stage == Stage::Awaited {
             state.calls.push(Call {
-                stage: Stage::Answered(answer),
+                stage: Stage::Responded(response),
                 ..call
             });
         }
@@ -337,10 +341,10 @@ impl World {
             Failed::Lost | Failed::Delayed => Delivery::Unknown,
         };
         let failure = Failure::new(FailureKind::Closed, delivery);
-        self.answered(state, call, NodeResponse::Failed(failure));
+        self.on_response(state, call, NodeResponse::Failed(failure));
     }
 
-    /// Restarts a node. All its connections are closed, so requests and answers are lost.
+    /// Restarts a node, closing its connections and dropping all in-flight requests and responses.
     fn restart(&self, state: &mut State, i: usize) {
         state.faults.restarts -= 1;
         if self.data == Data::Lost {
@@ -381,7 +385,7 @@ impl World {
                 || state.awaits(&call);
             if !is_awaited {
                 match call.stage {
-                    Stage::Answered(_) => continue,
+                    Stage::Responded(_) => continue,
                     Stage::Awaited | Stage::Unawaited => call.stage = Stage::Unawaited,
                 }
             }
@@ -406,8 +410,8 @@ impl World {
         }
     }
 
-    /// Whether a request to extend or release a key has no effect, whenever it arrives: the node
-    /// has no such key, and no request that could set it is under way.
+    /// Returns whether an extend or release is a no-op regardless of when it arrives, because the
+    /// node doesn't have the key and no in-flight request could set it.
     fn has_no_effect(&self, state: &State, call: &Call) -> bool {
         let deletes_other_keys = matches!(
             self.defect,
@@ -417,7 +421,7 @@ impl World {
         let sets_the_key = |other: &Call| {
             other.operation.sets_key()
                 && (other.node, other.token) == (call.node, call.token)
-                && !matches!(other.stage, Stage::Answered(_))
+                && !matches!(other.stage, Stage::Responded(_))
         };
         !call.operation.sets_key()
             && call.stage == Stage::Unawaited
@@ -430,10 +434,10 @@ impl World {
 impl State {
     fn remove(&mut self, call: Call) {
         let index = self.calls.iter().position(|other| *other == call);
-        self.calls.remove(index.expect("a call that is under way"));
+        self.calls.remove(index.expect("call should be in flight"));
     }
 
-    /// Whether the client waits for this call, and the answer can still make a difference.
+    /// Returns whether the client is waiting for this call and the response still matters.
     fn awaits(&self, call: &Call) -> bool {
         let i = usize::from(call.token.client);
         let client = &self.clients[i];
@@ -447,7 +451,7 @@ impl State {
             }
         }
         let leaves_no_key = match call.stage {
-            Stage::Answered(answer) => !NodeResponse::from(answer).may_have_key(),
+            Stage::Responded(response) => !NodeResponse::from(response).may_have_key(),
             Stage::Awaited | Stage::Unawaited => false,
         };
         call.operation.sets_key()

@@ -1,4 +1,4 @@
-//! Explores all states of a world with the model checker, and prints the results.
+//! Helpers that run the model checker on a world, assert on its findings and print a summary.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet, hash_map::Entry},
@@ -12,22 +12,22 @@ use std::{
 use stateright::{Checker, HasDiscoveries, Model};
 
 /// A world that can be explored.
-pub(crate) trait Explored: Copy
+pub(crate) trait Explorable: Copy
     + Debug
     + Send
     + Sync
     + Model<State: Clone + Debug + Hash + PartialEq + Send + Sync, Action: Clone + Debug + PartialEq>
     + 'static
 {
-    /// The properties that must always be true.
+    /// Invariants that must hold in every state.
     const REQUIRED: &'static [&'static str];
 
     fn name(&self) -> &'static str;
 }
 
-/// Explores each world exhaustively. The checker must find exactly the listed properties: the
-/// situations that must be reachable, and the violations expected in that world.
-pub(crate) fn explore<W: Explored>(title: &str, worlds: &[(W, &'static [&'static str])]) {
+/// Explores each world exhaustively and asserts that the checker finds all the listed properties
+/// (reachable situations and expected violations) and no other violations.
+pub(crate) fn explore<W: Explorable>(title: &str, worlds: &[(W, &'static [&'static str])]) {
     print_header(title);
     for (world, expected) in worlds {
         let exploration = Exploration::run(world, None);
@@ -46,8 +46,8 @@ pub(crate) fn explore<W: Explored>(title: &str, worlds: &[(W, &'static [&'static
     }
 }
 
-/// Explores a world until all these properties have been violated.
-pub(crate) fn find_violations<W: Explored>(
+/// Asserts that every property in `violated` has a counterexample, stopping once all are found.
+pub(crate) fn assert_violations<W: Explorable>(
     name: &str,
     world: &W,
     violated: &'static [&'static str],
@@ -59,35 +59,35 @@ pub(crate) fn find_violations<W: Explored>(
 
 pub(crate) fn print_header(title: &str) {
     print(&format!(
-        "\n{title} | violated (events of a counter-example) | unique states | depth | seconds"
+        "\n{title} | violated (counterexample length) | unique states | depth | seconds"
     ));
     print("---|---|--:|--:|--:");
 }
 
-/// Prints to standard error, because the test harness hides the output of successful tests.
+/// Writes directly to stderr, bypassing the test harness's output capture.
 fn print(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-/// What the model checker found in a world.
+/// The results of exploring a world.
 struct Exploration {
     states: usize,
     depth: usize,
-    time: Duration,
-    /// The properties that were reached or violated, with the events that lead there.
+    elapsed: Duration,
+    /// Each property that was reached or violated, with its event trace.
     found: BTreeMap<&'static str, Vec<String>>,
 }
 
 impl Exploration {
-    /// Explores all states, or ends when these properties have been found.
-    fn run<W: Explored>(world: &W, until_found: Option<&'static [&'static str]>) -> Self {
+    /// Explores the state space, stopping early once every property in `until_found` is found.
+    fn run<W: Explorable>(world: &W, until_found: Option<&'static [&'static str]>) -> Self {
         #[allow(
             clippy::disallowed_methods,
-            reason = "measures the exploration, decides nothing"
+            reason = "only used to report the elapsed time"
         )]
         let now = Instant::now;
         let started = now();
-        // The default names no real property, so the exploration never stops early.
+        // The default isn't a real property, so it never stops the exploration early.
         let properties = until_found.unwrap_or(&["all states"]);
         let checker = world
             .checker()
@@ -105,7 +105,7 @@ impl Exploration {
         Self {
             states: checker.unique_state_count(),
             depth: checker.max_depth(),
-            time: started.elapsed(),
+            elapsed: started.elapsed(),
             found: found.collect(),
         }
     }
@@ -121,7 +121,7 @@ impl Exploration {
             &violated
         };
         let Self { states, depth, .. } = self;
-        let seconds = self.time.as_secs_f64();
+        let seconds = self.elapsed.as_secs_f64();
         print(&format!(
             "{name} | {violated} | {states} | {depth} | {seconds:.1}"
         ));
@@ -134,30 +134,31 @@ impl Exploration {
     }
 }
 
-/// Checks that the symmetry reduction is sound. The model checker explores one state per hash, so
+/// Asserts that the symmetry reduction is sound. The model checker explores one state per hash, so
 /// states with equal hashes must satisfy the same properties and have equivalent successors.
-pub(crate) fn check_symmetry<W: Explored>(worlds: &[W]) {
-    print("\nworld | states | different hashes\n---|--:|--:");
+pub(crate) fn assert_symmetry<W: Explorable>(worlds: &[W]) {
+    print("\nworld | states | distinct hashes\n---|--:|--:");
     for world in worlds {
-        let (states, hashes) = check_hashes(world);
+        let (states, hashes) = assert_equal_hashes_equivalent(world);
         print(&format!("{} | {states} | {hashes}", world.name()));
         assert!(
             hashes < states,
-            "all hashes are different in {}",
+            "symmetry reduction merged no states in {}",
             world.name()
         );
     }
 }
 
-/// Returns the number of states and the number of different hashes.
-fn check_hashes<W: Explored>(world: &W) -> (usize, usize) {
+/// Asserts that states with equal hashes are equivalent, and returns the number of states and
+/// distinct hashes.
+fn assert_equal_hashes_equivalent<W: Explorable>(world: &W) -> (usize, usize) {
     let mut properties = world.properties();
     properties.retain(|property| W::REQUIRED.contains(&property.name));
     let mut by_hash: HashMap<u64, (Vec<bool>, BTreeSet<u64>)> = HashMap::new();
     let mut seen = HashSet::new();
     let mut pending = world.init_states();
     while let Some(state) = pending.pop() {
-        // Unlike the hash, the debug output contains the whole state.
+        // Deduplicate by `Debug` output, which, unlike the hash, covers the whole state.
         if !seen.insert(format!("{state:?}")) {
             continue;
         }

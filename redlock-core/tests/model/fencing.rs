@@ -1,33 +1,33 @@
-//! Model checking of fencing tokens.
+//! Model checks that fencing tokens are unique and monotonically increasing.
 //!
-//! Each lock must have a new and larger fence, even if every assumption about time is wrong. So
-//! there is no clock: a key can disappear at any moment, and messages arrive at any time.
+//! This must hold even when every timing assumption fails, so the model has no clock: keys can
+//! vanish at any point, and messages can be delayed arbitrarily.
 
 mod events;
 mod state;
 mod world;
 
 use self::world::{
-    AFTER_RAISE, CLAIMED, CONCURRENT, COUNTERS_GROW, Defect, HELD, HELD_IN_TURN, INCREASING,
-    REQUIRED, RESTORED, THREE_NODES, UNIQUE, World,
+    AFTER_RAISE, CLAIMED, CONCURRENT, COUNTERS_MONOTONIC, Defect, HELD, HELD_IN_SEQUENCE,
+    INCREASING, REQUIRED, RESTORED, THREE_NODES, UNIQUE, World,
 };
 use crate::{
-    alone,
-    explore::{check_symmetry, explore, find_violations, print_header},
+    explore::{assert_symmetry, assert_violations, explore, print_header},
+    run_serially,
 };
 
 /// Situations that must be reachable in every world.
-const POSSIBLE: &[&str] = &[HELD, HELD_IN_TURN, AFTER_RAISE, CONCURRENT];
+const REACHABLE: &[&str] = &[HELD, HELD_IN_SEQUENCE, AFTER_RAISE, CONCURRENT];
 /// Situations that must be reachable in every world with reservations.
-const RESERVED: &[&str] = &[HELD, HELD_IN_TURN, AFTER_RAISE, CONCURRENT, CLAIMED];
+const RESERVED: &[&str] = &[HELD, HELD_IN_SEQUENCE, AFTER_RAISE, CONCURRENT, CLAIMED];
 
-/// Each defect with a world in which it causes damage, and the properties that it violates.
+/// Each defect, a world that exposes it, and the properties it violates.
 const DEFECTS: &[(Defect, World, &[&str])] = &[
     (Defect::FenceRaisedForNonHolder, THREE_NODES, &[UNIQUE]),
     (
         Defect::FenceCounterLost,
         THREE_NODES,
-        &[INCREASING, COUNTERS_GROW],
+        &[INCREASING, COUNTERS_MONOTONIC],
     ),
     (
         Defect::ClaimKeepsFenceCounter,
@@ -43,29 +43,29 @@ const TWO_RESERVING: World = THREE_NODES
     .counters(&[1, 0])
     .with_reservations();
 
-/// Small enough for every run of the tests.
+/// These worlds are small enough to explore on every test run.
 #[test]
 fn fences_are_unique_and_increasing_in_a_small_world() {
-    let _alone = alone();
+    let _serial = run_serially();
     explore(
         "world with fences",
-        &[(THREE_NODES, POSSIBLE), (TWO_RESERVING, RESERVED)],
+        &[(THREE_NODES, REACHABLE), (TWO_RESERVING, RESERVED)],
     );
 }
 
 #[test]
 #[ignore = "slow"]
-fn fences_are_unique_and_increasing_in_every_world() {
-    let _alone = alone();
+fn fences_are_unique_and_increasing_in_medium_worlds() {
+    let _serial = run_serially();
     let two = THREE_NODES.counters(&[1, 0]);
     explore(
         "world with fences",
         &[
-            (THREE_NODES, POSSIBLE),
-            (ONE_AHEAD, POSSIBLE),
+            (THREE_NODES, REACHABLE),
+            (ONE_AHEAD, REACHABLE),
             (
                 two.named("counters 1, 0, second attempt").attempts([2, 1]),
-                POSSIBLE,
+                REACHABLE,
             ),
         ],
     );
@@ -74,31 +74,31 @@ fn fences_are_unique_and_increasing_in_every_world() {
 #[test]
 #[ignore = "slow"]
 fn fences_are_unique_and_increasing_if_all_counters_differ() {
-    let _alone = alone();
-    explore("world with fences", &[(ALL_DIFFERENT, POSSIBLE)]);
+    let _serial = run_serially();
+    explore("world with fences", &[(ALL_DIFFERENT, REACHABLE)]);
 }
 
 #[test]
 #[ignore = "slow"]
-fn fences_are_unique_and_increasing_if_requests_are_repeated() {
-    let _alone = alone();
+fn fences_are_unique_and_increasing_with_duplicate_requests() {
+    let _serial = run_serially();
     let world = ONE_AHEAD
-        .with_repeated_requests(3)
-        .named("counters 1, 0, 0, repeated requests, counters up to 3");
-    explore("world with fences", &[(world, POSSIBLE)]);
+        .with_duplicate_requests(3)
+        .named("counters 1, 0, 0, duplicate requests, counters up to 3");
+    explore("world with fences", &[(world, REACHABLE)]);
 }
 
 /// A release may leave a reservation for a waiter instead of deleting the key.
 #[test]
 #[ignore = "slow"]
 fn fences_are_unique_and_increasing_with_reservations() {
-    let _alone = alone();
-    let repeated = TWO_RESERVING.with_repeated_requests(3);
+    let _serial = run_serially();
+    let duplicated = TWO_RESERVING.with_duplicate_requests(3);
     explore(
         "world with fences and reservations",
         &[
             (
-                repeated.named("counters 1, 0, repeated requests, counters up to 3"),
+                duplicated.named("counters 1, 0, duplicate requests, counters up to 3"),
                 RESERVED,
             ),
             (THREE_NODES.with_reservations(), RESERVED),
@@ -109,35 +109,35 @@ fn fences_are_unique_and_increasing_with_reservations() {
 #[test]
 #[ignore = "slow"]
 fn fences_are_unique_and_increasing_with_restored_keys() {
-    let _alone = alone();
+    let _serial = run_serially();
     let world = THREE_NODES
         .restores(2)
         .named("counters 0, 0, 0, restored keys");
-    let found = &[HELD, HELD_IN_TURN, AFTER_RAISE, CONCURRENT, RESTORED];
+    let found = &[HELD, HELD_IN_SEQUENCE, AFTER_RAISE, CONCURRENT, RESTORED];
     explore("world with fences", &[(world, found)]);
 }
 
 #[test]
 #[ignore = "takes minutes and gigabytes"]
 fn fences_are_unique_and_increasing_in_larger_worlds() {
-    let _alone = alone();
-    let repeated = THREE_NODES.with_repeated_requests(3);
+    let _serial = run_serially();
+    let duplicated = THREE_NODES.with_duplicate_requests(3);
     explore(
         "larger world with fences",
         &[(
-            repeated.named("counters 0, 0, 0, repeated requests, counters up to 3"),
-            POSSIBLE,
+            duplicated.named("counters 0, 0, 0, duplicate requests, counters up to 3"),
+            REACHABLE,
         )],
     );
 }
 
 #[test]
 #[ignore = "slow"]
-fn each_defect_of_fencing_is_detected() {
-    let _alone = alone();
+fn each_fencing_defect_is_detected() {
+    let _serial = run_serially();
     print_header("defect");
     for (defect, world, violated) in DEFECTS {
-        find_violations(
+        assert_violations(
             &format!("{defect:?}"),
             &world.with_defect(*defect),
             violated,
@@ -154,16 +154,16 @@ fn each_defect_of_fencing_is_detected() {
 #[test]
 #[ignore = "slow"]
 fn states_with_the_same_hash_are_equivalent() {
-    let _alone = alone();
-    check_symmetry(&[
+    let _serial = run_serially();
+    assert_symmetry(&[
         THREE_NODES.named("counters 1, 0").counters(&[1, 0]),
         TWO_RESERVING,
         THREE_NODES
             .named("counters 0, 0, 0, one client, second attempt")
             .attempts([2, 0]),
         ONE_AHEAD
-            .named("counters 1, 0, 0, one client, repeated requests, counters up to 3")
+            .named("counters 1, 0, 0, one client, duplicate requests, counters up to 3")
             .attempts([1, 0])
-            .with_repeated_requests(3),
+            .with_duplicate_requests(3),
     ]);
 }

@@ -1,9 +1,10 @@
-//! Model checking: explores every possible order of events in small worlds.
+//! Model checks the protocol rules against every interleaving of events in small systems, called
+//! worlds.
 //!
-//! Two clients use the rules that are shipped ([`Attempt`], [`HeldLock`] and [`Extension`]). Around
-//! them are simulated nodes, a network that delays, loses and duplicates requests, and a clock.
-//! Fencing tokens have worlds without a clock in [`fencing`]. `docs/design/model-checking.md`
-//! explains the method and its limits.
+//! Two clients run the production rules ([`Attempt`], [`HeldLock`] and [`Extension`]) against
+//! simulated nodes, a clock, and a network that delays, drops and duplicates requests. Fencing
+//! tokens have a separate, clockless model in [`fencing`]. See `docs/design/model-checking.md` for
+//! the approach and its limitations.
 //!
 //! [`Attempt`]: redlock_core::rules::Attempt
 //! [`HeldLock`]: redlock_core::rules::HeldLock
@@ -22,24 +23,24 @@ mod world;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::{
-    explore::{check_symmetry, explore},
+    explore::{assert_symmetry, explore},
     properties::{
-        ACQUIRE_REFUSED, CLAIMED, EXCLUSION, EXTENDED, EXTENSION_REFUSED, HELD, HELD_IN_TURN,
-        KEY_RESTORED, LATE_VOTE, MAJORITY_HAS_KEY, NO_KEY_LEFT, REQUIRED, RESTORE_CLAIMS,
-        RESTORE_REFUSED, RESTORED_KEY_VOTES, RETRIED,
+        ACQUIRE_REFUSED, CLAIMED, EXTENDED, EXTENSION_REFUSED, HELD, HELD_IN_SEQUENCE,
+        KEY_RESTORED, LATE_VOTE, MAJORITY_HAS_KEY, MUTUAL_EXCLUSION, NO_KEY_LEFT, REQUIRED,
+        RESTORE_CLAIMS, RESTORE_REFUSED, RESTORED_KEY_VOTES, RETRIED,
     },
     world::{Data, THREE_NODES, TWO_NODES, World},
 };
 
 // Situations that must be reachable in the worlds with two and three nodes.
-const TWO_RETRY: &[&str] = &[HELD, HELD_IN_TURN, RETRIED];
-const TWO_EXTEND: &[&str] = &[HELD, HELD_IN_TURN, EXTENDED];
-const THREE: &[&str] = &[HELD, HELD_IN_TURN, LATE_VOTE];
-const THREE_EXTEND: &[&str] = &[HELD, HELD_IN_TURN, LATE_VOTE, EXTENDED];
-const THREE_RESTORE: &[&str] = &[HELD, HELD_IN_TURN, LATE_VOTE, EXTENDED, KEY_RESTORED];
+const TWO_RETRY: &[&str] = &[HELD, HELD_IN_SEQUENCE, RETRIED];
+const TWO_EXTEND: &[&str] = &[HELD, HELD_IN_SEQUENCE, EXTENDED];
+const THREE: &[&str] = &[HELD, HELD_IN_SEQUENCE, LATE_VOTE];
+const THREE_EXTEND: &[&str] = &[HELD, HELD_IN_SEQUENCE, LATE_VOTE, EXTENDED];
+const THREE_RESTORE: &[&str] = &[HELD, HELD_IN_SEQUENCE, LATE_VOTE, EXTENDED, KEY_RESTORED];
 
 // Situations that must be reachable in the worlds with reservations.
-const RESERVED: &[&str] = &[HELD, HELD_IN_TURN, CLAIMED, ACQUIRE_REFUSED];
+const RESERVED: &[&str] = &[HELD, HELD_IN_SEQUENCE, CLAIMED, ACQUIRE_REFUSED];
 const RESERVED_EXTEND: &[&str] = &[HELD, EXTENDED, CLAIMED, ACQUIRE_REFUSED, EXTENSION_REFUSED];
 const RESERVED_RESTORE: &[&str] = &[
     HELD,
@@ -50,10 +51,10 @@ const RESERVED_RESTORE: &[&str] = &[
     RESTORE_REFUSED,
 ];
 
-/// Small enough for every run of the tests.
+/// These worlds are small enough to explore on every test run.
 #[test]
-fn the_rules_hold_in_a_small_world() {
-    let _alone = alone();
+fn invariants_hold_in_a_small_world() {
+    let _serial = run_serially();
     explore(
         "world",
         &[
@@ -71,8 +72,8 @@ fn the_rules_hold_in_a_small_world() {
 
 #[test]
 #[ignore = "slow"]
-fn the_rules_hold_in_every_world() {
-    let _alone = alone();
+fn invariants_hold_in_medium_worlds() {
+    let _serial = run_serially();
     let two = TWO_NODES;
     let three = THREE_NODES;
     explore(
@@ -108,7 +109,7 @@ fn the_rules_hold_in_every_world() {
                     .restarts(1, Data::Kept),
                 THREE,
             ),
-            (three.named("3 nodes, crash of a client").crashes(1), THREE),
+            (three.named("3 nodes, client crash").crashes(1), THREE),
             (
                 three
                     .named("3 nodes, extension, restored keys")
@@ -122,8 +123,8 @@ fn the_rules_hold_in_every_world() {
 
 #[test]
 #[ignore = "takes minutes and gigabytes"]
-fn the_rules_hold_in_larger_worlds() {
-    let _alone = alone();
+fn invariants_hold_in_larger_worlds() {
+    let _serial = run_serially();
     let two = TWO_NODES;
     let three = THREE_NODES;
     let extended = three.extensions(1, 2);
@@ -167,20 +168,20 @@ fn the_rules_hold_in_larger_worlds() {
             ),
             (
                 quarantine.named("3 nodes, 2 restarts, quarantine"),
-                &[HELD, HELD_IN_TURN, LATE_VOTE, MAJORITY_HAS_KEY],
+                &[HELD, HELD_IN_SEQUENCE, LATE_VOTE, MAJORITY_HAS_KEY],
             ),
         ],
     );
 }
 
-/// After a node has lost its data, a valid lock may lack a majority of keys until the client
-/// restores the lost one. All other properties must still hold. In particular, no restored key may
-/// be left behind, however late the requests arrive.
+/// After a node loses its data, a valid lock may lack a quorum of keys until the client restores
+/// the missing one. Every other invariant must still hold. In particular, a restored key must never
+/// be left behind, no matter how late requests arrive.
 #[test]
 #[ignore = "slow"]
 fn restored_keys_are_not_left_behind() {
     const FOUND: &[&str] = &[HELD, LATE_VOTE, EXTENDED, KEY_RESTORED, MAJORITY_HAS_KEY];
-    let _alone = alone();
+    let _serial = run_serially();
     let once = THREE_NODES
         .with_one_client()
         .restarts(1, Data::Lost)
@@ -191,8 +192,7 @@ fn restored_keys_are_not_left_behind() {
         "world with restored keys",
         &[
             (
-                once.named("extension, requests in any order")
-                    .in_any_order(),
+                once.named("extension, reordered requests").in_any_order(),
                 FOUND,
             ),
             (
@@ -202,7 +202,7 @@ fn restored_keys_are_not_left_behind() {
             (once.named("extension, duplicate").duplicates(1), FOUND),
             (
                 twice
-                    .named("2 extensions, requests in any order")
+                    .named("2 extensions, reordered requests")
                     .in_any_order(),
                 FOUND,
             ),
@@ -217,12 +217,12 @@ fn restored_keys_are_not_left_behind() {
     );
 }
 
-/// A bare majority has granted the lock, one of its nodes stops answering, and the key is restored
-/// on the third. A majority must keep the key throughout.
+/// A bare quorum grants the lock, one of those nodes becomes unresponsive, and the key is restored
+/// on the third node. A quorum must have the key throughout.
 #[test]
 #[ignore = "slow"]
-fn the_rules_hold_if_a_failed_extension_restores_a_key() {
-    let _alone = alone();
+fn invariants_hold_when_failed_extension_restores_key() {
+    let _serial = run_serially();
     let world = THREE_NODES
         .with_one_client()
         .named("3 nodes, one client, 2 extensions, loss or delay")
@@ -234,15 +234,14 @@ fn the_rules_hold_if_a_failed_extension_restores_a_key() {
     explore("world with restored keys", &[(world, found)]);
 }
 
-/// On a connection that the program has lent to a node, requests may not arrive in the order in
-/// which they were sent.
+/// Requests can be reordered when the application supplies its own connection to a node.
 #[test]
 #[ignore = "slow"]
-fn the_rules_hold_if_requests_arrive_in_any_order() {
-    let _alone = alone();
+fn invariants_hold_with_reordered_requests() {
+    let _serial = run_serially();
     let three = THREE_NODES.in_any_order();
     explore(
-        "world with requests in any order",
+        "world with reordered requests",
         &[
             (three.named("3 nodes, two clients"), THREE),
             (
@@ -259,11 +258,11 @@ fn the_rules_hold_if_requests_arrive_in_any_order() {
 /// A release may leave a reservation for a waiter instead of deleting the key.
 #[test]
 #[ignore = "slow"]
-fn the_rules_hold_with_reservations() {
-    let _alone = alone();
+fn invariants_hold_with_reservations() {
+    let _serial = run_serially();
     let two = TWO_NODES.with_reservations();
     let three = THREE_NODES.with_reservations();
-    // The clock stands still in this world, which keeps it small.
+    // Freeze the clock to keep the state space small.
     let restored = three.extensions(1, 0).losses(1).restoring_keys();
     explore(
         "world with reservations",
@@ -292,14 +291,14 @@ fn the_rules_hold_with_reservations() {
     );
 }
 
-/// If nodes lose their data, two clients can hold the lock at once, unless the nodes do not vote
-/// until every lost lock has expired.
+/// Data loss breaks mutual exclusion unless restarted nodes abstain from voting until every lock
+/// they lost has expired.
 #[test]
 #[ignore = "slow"]
-fn a_quarantine_protects_locks_on_nodes_without_persistence() {
-    const SAFE: &[&str] = &[HELD, HELD_IN_TURN, MAJORITY_HAS_KEY];
-    const SAFE_EXTEND: &[&str] = &[HELD, HELD_IN_TURN, EXTENDED, MAJORITY_HAS_KEY];
-    let _alone = alone();
+fn quarantine_preserves_mutual_exclusion_after_data_loss() {
+    const SAFE: &[&str] = &[HELD, HELD_IN_SEQUENCE, MAJORITY_HAS_KEY];
+    const SAFE_EXTEND: &[&str] = &[HELD, HELD_IN_SEQUENCE, EXTENDED, MAJORITY_HAS_KEY];
+    let _serial = run_serially();
     let three = THREE_NODES.restarts(1, Data::Lost);
     let two = World {
         end: 3,
@@ -308,11 +307,11 @@ fn a_quarantine_protects_locks_on_nodes_without_persistence() {
     .restarts(2, Data::Lost);
     let extended = two.extensions(1, 4);
     explore(
-        "world with nodes that lose their data",
+        "world with data loss",
         &[
             (
                 three.named("3 nodes, restart, quarantine").quarantine(1),
-                &[HELD, HELD_IN_TURN, LATE_VOTE, MAJORITY_HAS_KEY],
+                &[HELD, HELD_IN_SEQUENCE, LATE_VOTE, MAJORITY_HAS_KEY],
             ),
             (
                 two.named("2 nodes, 2 restarts, quarantine").quarantine(1),
@@ -320,7 +319,7 @@ fn a_quarantine_protects_locks_on_nodes_without_persistence() {
             ),
             (
                 two.named("2 nodes, 2 restarts, no quarantine"),
-                &[HELD, HELD_IN_TURN, MAJORITY_HAS_KEY, EXCLUSION],
+                &[HELD, HELD_IN_SEQUENCE, MAJORITY_HAS_KEY, MUTUAL_EXCLUSION],
             ),
             (
                 extended
@@ -332,18 +331,24 @@ fn a_quarantine_protects_locks_on_nodes_without_persistence() {
                 extended
                     .named("2 nodes, extension, 2 restarts, short quarantine")
                     .quarantine(1),
-                &[HELD, HELD_IN_TURN, EXTENDED, MAJORITY_HAS_KEY, EXCLUSION],
+                &[
+                    HELD,
+                    HELD_IN_SEQUENCE,
+                    EXTENDED,
+                    MAJORITY_HAS_KEY,
+                    MUTUAL_EXCLUSION,
+                ],
             ),
         ],
     );
 }
 
-/// The lock is only safe under certain assumptions. Breaking any of them must lead to a violation
-/// that the model checker finds.
+/// Safety rests on a few assumptions. The model checker must find a violation when any of them is
+/// broken.
 #[test]
 #[ignore = "slow"]
-fn broken_assumptions_cause_the_expected_damage() {
-    let _alone = alone();
+fn broken_assumptions_cause_expected_violations() {
+    let _serial = run_serially();
     let one_client = TWO_NODES.with_one_client().extensions(1, 3);
     let strict = World {
         may_leave_keys: false,
@@ -354,13 +359,13 @@ fn broken_assumptions_cause_the_expected_damage() {
         &[
             (
                 THREE_NODES
-                    .named("3 nodes, restart without data")
+                    .named("3 nodes, restart with data loss")
                     .restarts(1, Data::Lost),
-                &[EXCLUSION, MAJORITY_HAS_KEY],
+                &[MUTUAL_EXCLUSION, MAJORITY_HAS_KEY],
             ),
             (
                 one_client
-                    .named("2 nodes, one client, extension, restart without data")
+                    .named("2 nodes, one client, extension, restart with data loss")
                     .restarts(1, Data::Lost),
                 &[MAJORITY_HAS_KEY],
             ),
@@ -393,10 +398,10 @@ fn print_properties() {
 #[test]
 #[ignore = "slow"]
 fn states_with_the_same_hash_are_equivalent() {
-    let _alone = alone();
+    let _serial = run_serially();
     let two = TWO_NODES.with_one_client();
     let three = THREE_NODES.with_one_client();
-    check_symmetry(&[
+    assert_symmetry(&[
         TWO_NODES.named("2 nodes, duplicate").duplicates(1),
         TWO_NODES.named("2 nodes, loss or delay").losses(1).delays(),
         TWO_NODES.named("2 nodes, reservations").with_reservations(),
@@ -414,7 +419,7 @@ fn states_with_the_same_hash_are_equivalent() {
             .restarts(1, Data::Lost)
             .restoring_keys(),
         three
-            .named("3 nodes, one client, loss, requests in any order")
+            .named("3 nodes, one client, loss, reordered requests")
             .losses(1)
             .in_any_order(),
         two.named("2 nodes, one client, extension, 2 restarts, quarantine")
@@ -424,8 +429,8 @@ fn states_with_the_same_hash_are_equivalent() {
     ]);
 }
 
-/// An exploration uses all processors and much memory, so only one test runs at a time.
-fn alone() -> MutexGuard<'static, ()> {
+/// Runs tests one at a time, since each exploration uses every core and a lot of memory.
+fn run_serially() -> MutexGuard<'static, ()> {
     static RUNNING: Mutex<()> = Mutex::new(());
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,39 +1,38 @@
-//! The invariants of the model, and the situations that must be reachable.
+//! The model's invariants and reachability properties.
 
 use redlock_core::Moment;
 use stateright::Property;
 
 use crate::{
-    state::{Answer, Operation, Phase, Stage, State, UNIT, Violation, at, token},
+    state::{Operation, Phase, Response, Stage, State, UNIT, Violation, at, token},
     world::World,
 };
 
-pub(crate) const EXCLUSION: &str = "no two clients hold the lock at once";
-pub(crate) const MAJORITY_HAS_KEY: &str = "a majority of the nodes has the key of a valid lock";
-pub(crate) const INVALID_AFTER_END: &str = "a lock is invalid after its end";
+pub(crate) const MUTUAL_EXCLUSION: &str = "no two clients hold the lock at once";
+pub(crate) const MAJORITY_HAS_KEY: &str = "a valid lock has its key on a quorum of nodes";
+pub(crate) const INVALID_AFTER_END: &str = "a released or lost lock is invalid";
 pub(crate) const NO_KEY_LEFT: &str = "no key is left behind";
 pub(crate) const VALID_WHEN_GRANTED: &str = "a lock is valid when it is granted";
 pub(crate) const NEVER_SHORTENED: &str = "an extension never shortens the lock";
 pub(crate) const NEVER_REVIVED: &str = "an invalid lock never becomes valid again";
-pub(crate) const LOST_WITH_MAJORITY: &str =
+pub(crate) const QUORUM_LOSS_DETECTED: &str =
     "a lock is lost as soon as a majority is known to have lost its key";
-pub(crate) const NO_FALSE_LOSS: &str =
-    "a lock is lost before its end only if a node has lost its data";
-pub(crate) const LOSS_REPORTED: &str = "the loss of an expired lock is reported";
+pub(crate) const NO_FALSE_LOSS: &str = "a lock is only lost before expiry if a node lost its data";
+pub(crate) const LOSS_REPORTED: &str = "an expired lock is reported as lost";
 pub(crate) const NOT_EXTENDED_AFTER_END: &str = "an expired lock is not extended";
-pub(crate) const ONLY_KEYS_COUNT: &str = "only nodes with the key count for an extension";
+pub(crate) const ONLY_KEYS_COUNT: &str = "only nodes with the key count toward an extension";
 pub(crate) const MAX_HOLD: &str = "a lock is not held beyond its maximum hold time";
 
 /// Invariants that must hold in every state.
 pub(crate) const REQUIRED: &[&str] = &[
-    EXCLUSION,
+    MUTUAL_EXCLUSION,
     MAJORITY_HAS_KEY,
     INVALID_AFTER_END,
     NO_KEY_LEFT,
     VALID_WHEN_GRANTED,
     NEVER_SHORTENED,
     NEVER_REVIVED,
-    LOST_WITH_MAJORITY,
+    QUORUM_LOSS_DETECTED,
     NO_FALSE_LOSS,
     LOSS_REPORTED,
     NOT_EXTENDED_AFTER_END,
@@ -41,16 +40,16 @@ pub(crate) const REQUIRED: &[&str] = &[
     MAX_HOLD,
 ];
 
-// Situations that must be reachable. Without these, a model in which nothing happens would satisfy
-// the invariants.
+// Situations that must be reachable. Without these, a model that does nothing would satisfy the
+// invariants vacuously.
 pub(crate) const HELD: &str = "a client holds the lock";
-pub(crate) const HELD_IN_TURN: &str = "the second client holds the lock after the first";
+pub(crate) const HELD_IN_SEQUENCE: &str = "the second client holds the lock after the first";
 pub(crate) const EXTENDED: &str = "the lock is extended";
-pub(crate) const RETRIED: &str = "the second attempt gets the lock";
-pub(crate) const LATE_VOTE: &str = "a late vote counts for the lock";
-pub(crate) const KEY_RESTORED: &str = "a node has a lost key again";
+pub(crate) const RETRIED: &str = "the second attempt acquires the lock";
+pub(crate) const LATE_VOTE: &str = "a late vote counts toward the lock";
+pub(crate) const KEY_RESTORED: &str = "a lost key is restored";
 pub(crate) const RESTORED_KEY_VOTES: &str =
-    "a key that a failed extension has restored votes in the next one";
+    "a key restored by a failed extension counts toward the next one";
 pub(crate) const CLAIMED: &str = "the second client holds the lock with a claimed reservation";
 pub(crate) const ACQUIRE_REFUSED: &str = "a reserved node refuses an acquire";
 pub(crate) const EXTENSION_REFUSED: &str = "a reserved node refuses an extension";
@@ -59,7 +58,7 @@ pub(crate) const RESTORE_REFUSED: &str = "a reserved node refuses to restore a k
 
 pub(crate) fn all() -> Vec<Property<World>> {
     vec![
-        Property::always(EXCLUSION, |_, state: &State| {
+        Property::always(MUTUAL_EXCLUSION, |_, state: &State| {
             state.valid_lock(0).is_none() || state.valid_lock(1).is_none()
         }),
         Property::always(MAJORITY_HAS_KEY, |world: &World, state: &State| {
@@ -69,7 +68,7 @@ pub(crate) fn all() -> Vec<Property<World>> {
             !state.ended_locks().any(|lock| lock.is_valid(at(state.now)))
         }),
         Property::always(NO_KEY_LEFT, |world: &World, state: &State| {
-            !state.is_quiet()
+            !state.is_quiescent()
                 || keys_may_be_left(world, state)
                 || state.nodes.iter().all(|node| node.key.is_none())
         }),
@@ -82,7 +81,7 @@ pub(crate) fn all() -> Vec<Property<World>> {
         Property::always(NEVER_REVIVED, |_, state: &State| {
             state.violation != Some(Violation::Revived)
         }),
-        Property::always(LOST_WITH_MAJORITY, |_, state: &State| {
+        Property::always(QUORUM_LOSS_DETECTED, |_, state: &State| {
             state.violation != Some(Violation::LostMajorityIgnored)
         }),
         Property::always(NO_FALSE_LOSS, |_, state: &State| {
@@ -99,16 +98,17 @@ pub(crate) fn all() -> Vec<Property<World>> {
         }),
         Property::always(MAX_HOLD, |world: &World, state: &State| {
             let limit = at(world.max_hold);
-            world.max_hold == 0 || first_lock(state).is_none_or(|valid_until| valid_until <= limit)
+            world.max_hold == 0
+                || first_lock_expiry(state).is_none_or(|valid_until| valid_until <= limit)
         }),
         Property::sometimes(HELD, |_, state: &State| state.valid_lock(0).is_some()),
-        Property::sometimes(HELD_IN_TURN, |_, state: &State| {
+        Property::sometimes(HELD_IN_SEQUENCE, |_, state: &State| {
             matches!(state.clients[0].phase, Phase::Holding { .. })
                 && state.valid_lock(0).is_none()
                 && state.valid_lock(1).is_some()
         }),
         Property::sometimes(EXTENDED, |world: &World, state: &State| {
-            first_lock(state).is_some_and(|valid_until| valid_until > at(world.validity))
+            first_lock_expiry(state).is_some_and(|valid_until| valid_until > at(world.validity))
         }),
         Property::sometimes(RETRIED, |_, state: &State| {
             state.clients[0].attempts == 2 && state.valid_lock(0).is_some()
@@ -122,7 +122,7 @@ pub(crate) fn all() -> Vec<Property<World>> {
         Property::sometimes(KEY_RESTORED, |_, state: &State| {
             let is_restored = state.calls.iter().any(|call| {
                 matches!(call.operation, Operation::RestoreKey(_))
-                    && call.stage == Stage::Answered(Answer::Granted)
+                    && call.stage == Stage::Responded(Response::Granted)
             });
             state.valid_lock(0).is_some() && is_restored
         }),
@@ -152,7 +152,7 @@ pub(crate) fn all() -> Vec<Property<World>> {
             state.calls.iter().any(|call| {
                 let key = state.nodes[usize::from(call.node)].key;
                 matches!(call.operation, Operation::RestoreWithTicket(_))
-                    && call.stage == Stage::Answered(Answer::Granted)
+                    && call.stage == Stage::Responded(Response::Granted)
                     && key.is_some_and(|key| key.is_claimed && key.token == call.token)
             })
         }),
@@ -163,24 +163,24 @@ pub(crate) fn all() -> Vec<Property<World>> {
     ]
 }
 
-/// The operations that a reserved node has refused, and whose answers are still on their way.
+/// Returns the operations with an in-flight refusal from a reserved node.
 fn refused_by_reservation(state: &State) -> impl Iterator<Item = Operation> {
     let calls = state
         .calls
         .iter()
-        .filter(|call| call.stage == Stage::Answered(Answer::Reserved));
+        .filter(|call| call.stage == Stage::Responded(Response::Reserved));
     calls.map(|call| call.operation)
 }
 
-/// When the first client's first lock expires. That lock is always requested at time zero.
-fn first_lock(state: &State) -> Option<Moment> {
+/// Returns the expiry of client 0's first lock, which is always requested at time zero.
+fn first_lock_expiry(state: &State) -> Option<Moment> {
     let lock = state
         .valid_lock(0)
         .filter(|_| state.clients[0].attempts == 1);
     lock.map(|lock| lock.valid_until())
 }
 
-/// Whether a majority of the nodes keeps the key for as long as the client's lock is valid.
+/// Returns whether a majority of nodes will keep the key for as long as the client's lock is valid.
 fn majority_has_key(world: &World, state: &State, client: usize) -> bool {
     let Some(lock) = state.valid_lock(client) else {
         return true;
@@ -193,8 +193,8 @@ fn majority_has_key(world: &World, state: &State, client: usize) -> bool {
     keys.count() > world.nodes / 2
 }
 
-/// Whether leftover keys are excusable: a crashed client cannot clean up, and a duplicated request
-/// may arrive after the release.
+/// Returns whether leftover keys are acceptable: a crashed client can't clean up, and a duplicate
+/// request may arrive after the release.
 fn keys_may_be_left(world: &World, state: &State) -> bool {
     world.may_leave_keys
         && (state.faults.crashes < world.faults.crashes

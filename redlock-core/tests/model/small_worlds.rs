@@ -1,51 +1,51 @@
-//! The smallest worlds in which a broken rule causes damage.
+//! Model checks the smallest worlds that expose bugs in the protocol rules.
 //!
-//! Each has a test of its own, so that it can be explored alone in a few seconds.
+//! Each world has its own test, so it can be explored individually in a few seconds.
 
 use crate::{
-    alone,
     explore::explore,
-    properties::{EXTENDED, HELD, HELD_IN_TURN, KEY_RESTORED, LATE_VOTE, MAJORITY_HAS_KEY},
+    properties::{EXTENDED, HELD, HELD_IN_SEQUENCE, KEY_RESTORED, LATE_VOTE, MAJORITY_HAS_KEY},
+    run_serially,
     world::{Data, THREE_NODES, TWO_NODES, World},
 };
 
 #[test]
 fn two_nodes() {
-    check(TWO_NODES, &[HELD, HELD_IN_TURN]);
+    assert_properties(TWO_NODES, &[HELD, HELD_IN_SEQUENCE]);
 }
 
 #[test]
 fn late_vote() {
     let world = THREE_NODES.with_one_client();
-    check(world.named("3 nodes, one client"), &[HELD, LATE_VOTE]);
+    assert_properties(world.named("3 nodes, one client"), &[HELD, LATE_VOTE]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn lost_message() {
     let world = TWO_NODES.losses(1);
-    check(world.named("2 nodes, loss"), &[HELD, HELD_IN_TURN]);
+    assert_properties(world.named("2 nodes, loss"), &[HELD, HELD_IN_SEQUENCE]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn short_extension() {
-    let world = TWO_NODES.with_a_short_extension();
-    check(world.named("2 nodes, short extension"), &[HELD]);
+    let world = TWO_NODES.with_short_extension();
+    assert_properties(world.named("2 nodes, short extension"), &[HELD]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn grace() {
     let world = TWO_NODES.extensions(1, 3).grace(1);
-    check(world.named("2 nodes, extension, grace"), &[HELD, EXTENDED]);
+    assert_properties(world.named("2 nodes, extension, grace"), &[HELD, EXTENDED]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn maximum_hold_time() {
     let world = TWO_NODES.extensions(1, 3).max_hold(2);
-    check(
+    assert_properties(
         world.named("2 nodes, extension, maximum hold time"),
         &[HELD],
     );
@@ -57,8 +57,8 @@ fn lost_key() {
         .with_one_client()
         .extensions(1, 2)
         .restarts(1, Data::Lost);
-    check(
-        world.named("2 nodes, one client, extension, restart without data"),
+    assert_properties(
+        world.named("2 nodes, one client, extension, restart with data loss"),
         &[HELD, EXTENDED, MAJORITY_HAS_KEY],
     );
 }
@@ -70,13 +70,13 @@ fn restored_key() {
         .extensions(1, 2)
         .restarts(1, Data::Lost)
         .restoring_keys();
-    check(
+    assert_properties(
         world.named("3 nodes, one client, extension, restored keys"),
         &[HELD, EXTENDED, KEY_RESTORED, MAJORITY_HAS_KEY],
     );
 }
 
-fn check(world: World, expected: &'static [&'static str]) {
-    let _alone = alone();
+fn assert_properties(world: World, expected: &'static [&'static str]) {
+    let _serial = run_serially();
     explore("small world", &[(world, expected)]);
 }

@@ -1,4 +1,4 @@
-//! The state of a world between two events.
+//! The model's state: nodes, in-flight messages, clients and the clock.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -10,39 +10,39 @@ use redlock_core::{Delivery, Failure, FailureKind, Moment, NodeResponse, Vote};
 
 use crate::defects::Defect;
 
-/// The time unit. It is much longer than the pauses of
-/// [`ReleaseRetry`](redlock_core::rules::ReleaseRetry), so that all retries fit into one unit.
+/// One clock tick. It's much longer than the backoff in
+/// [`ReleaseRetry`](redlock_core::rules::ReleaseRetry), so all retries fit within one tick.
 pub(crate) const UNIT: Duration = Duration::from_secs(10);
 
-/// The moment after this many units.
+/// Returns the moment `units` ticks after the origin.
 pub(crate) fn at(units: u8) -> Moment {
     Moment::from_duration(UNIT * u32::from(units))
 }
 
-/// The nodes, the network, the clients and the time.
+/// A snapshot of a world between two events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct State {
     pub(crate) now: u8,
     pub(crate) nodes: Vec<Node>,
-    /// Sorted, so that the order in which requests were sent makes no difference.
+    /// In-flight calls, sorted so that send order doesn't distinguish states.
     pub(crate) calls: Vec<Call>,
     pub(crate) clients: [Client; 2],
-    /// The faults that can still happen.
+    /// The remaining fault budget.
     pub(crate) faults: Faults,
     /// The rule that the last event violated.
     pub(crate) violation: Option<Violation>,
 }
 
-/// The number of faults of each kind.
+/// A budget for each kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Faults {
-    /// Requests or answers that are lost.
+    /// Dropped requests or responses.
     pub(crate) losses: u8,
     /// Requests that are delivered twice.
     pub(crate) duplicates: u8,
-    /// Nodes that restart.
+    /// Node restarts.
     pub(crate) restarts: u8,
-    /// Clients that stop for good.
+    /// Permanent client crashes.
     pub(crate) crashes: u8,
 }
 
@@ -55,7 +55,7 @@ impl Faults {
     };
 }
 
-/// What an event must never do. Properties that can be seen in a state are in
+/// An illegal transition. Invariants that can be checked on a single state are in
 /// [`properties`](crate::properties).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Violation {
@@ -69,7 +69,7 @@ pub(crate) enum Violation {
     FalseLoss,
 }
 
-/// The token of an attempt.
+/// Identifies an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Token {
     pub(crate) client: u8,
@@ -83,15 +83,15 @@ pub(crate) fn token(client: usize, attempt: u8) -> Token {
     }
 }
 
-/// A node that keeps the contract of [`LockNode`](redlock_core::LockNode).
+/// A node that follows the [`LockNode`](redlock_core::LockNode) contract.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Node {
-    /// The key of a holder. A reserved node has none.
+    /// The holder's key. Always `None` while the node is reserved.
     pub(crate) key: Option<Key>,
-    /// Whether a release has left a reservation for a waiter. A reservation can expire, be removed
-    /// or be passed on at any time, so the model stores neither its expiry nor its waiter.
+    /// Whether a release left a reservation for a waiter. Reservations can expire, be removed or
+    /// change hands at any time, so the model tracks neither the expiry nor the waiter.
     pub(crate) is_reserved: bool,
-    /// The node does not vote until this moment. Zero if it votes.
+    /// When the node may vote again, or zero if it isn't quarantined.
     pub(crate) quarantined_until: u8,
 }
 
@@ -102,7 +102,7 @@ pub(crate) struct Key {
     /// allowance. Once that time is reached, the field is set to zero and the key may expire at any
     /// step.
     pub(crate) expires_at: u8,
-    /// Whether the key replaced a reservation. This only shows that claims are reachable.
+    /// Whether the key replaced a reservation. Only used to show that claims are reachable.
     pub(crate) is_claimed: bool,
 }
 
@@ -113,7 +113,7 @@ impl Node {
         quarantined_until: 0,
     };
 
-    /// Whether the node has a key or a reservation that may have expired by now.
+    /// Returns whether the node has a key or reservation that may have expired by now.
     pub(crate) fn may_have_expired(&self) -> bool {
         self.is_reserved || self.key.is_some_and(|key| key.expires_at == 0)
     }
@@ -124,26 +124,31 @@ impl Node {
         self.is_reserved = false;
     }
 
-    /// Sets the key, unless it is reserved or has another token. A repeated request does not change
-    /// the expiry.
-    pub(crate) fn acquire(&mut self, token: Token, expires_at: u8) -> Answer {
+    /// Sets the key unless it's reserved or held by another token. A duplicate request doesn't
+    /// change the expiry.
+    pub(crate) fn acquire(&mut self, token: Token, expires_at: u8) -> Response {
         match self.key {
-            None if self.is_reserved => Answer::Reserved,
+            None if self.is_reserved => Response::Reserved,
             None => {
                 self.key = Some(Key {
                     token,
                     expires_at,
                     is_claimed: false,
                 });
-                Answer::Granted
+                Response::Granted
             }
-            Some(key) if key.token == token => Answer::Granted,
-            Some(_) => Answer::HeldByAnother,
+            Some(key) if key.token == token => Response::Granted,
+            Some(_) => Response::HeldByAnother,
         }
     }
 
     /// Replaces the reservation with a key, as if the node were free.
-    pub(crate) fn claim(&mut self, token: Token, expires_at: u8, defect: Option<Defect>) -> Answer {
+    pub(crate) fn claim(
+        &mut self,
+        token: Token,
+        expires_at: u8,
+        defect: Option<Defect>,
+    ) -> Response {
         // A reservation is shorter than one time unit, so it can expire at any step.
         let expires_at = if defect == Some(Defect::ClaimKeepsExpiry) {
             0
@@ -156,51 +161,51 @@ impl Node {
             expires_at,
             is_claimed: true,
         });
-        Answer::Granted
+        Response::Granted
     }
 
-    /// Extends the key's TTL if the key has this token.
+    /// Extends the key's TTL if `token` holds it.
     pub(crate) fn extend(
         &mut self,
         token: Token,
         expires_at: u8,
         defect: Option<Defect>,
-    ) -> Answer {
+    ) -> Response {
         match &mut self.key {
-            None if self.is_reserved => Answer::Reserved,
-            None => Answer::NotHeld,
+            None if self.is_reserved => Response::Reserved,
+            None => Response::NotHeld,
             Some(key) if key.token == token => {
                 if expires_at > key.expires_at || defect == Some(Defect::KeyShortened) {
                     key.expires_at = expires_at;
                 }
-                Answer::Granted
+                Response::Granted
             }
-            Some(_) => Answer::HeldByAnother,
+            Some(_) => Response::HeldByAnother,
         }
     }
 
-    /// Deletes the key, if it has this token.
-    pub(crate) fn release(&mut self, token: Token, defect: Option<Defect>) -> Answer {
+    /// Deletes the key if `token` holds it.
+    pub(crate) fn release(&mut self, token: Token, defect: Option<Defect>) -> Response {
         let is_holder = self.key.is_some_and(|key| key.token == token);
         if is_holder || defect == Some(Defect::UnconditionalDelete) {
             self.clear();
         }
         match (is_holder, self.is_reserved) {
-            (true, _) => Answer::Granted,
-            (false, true) => Answer::Reserved,
-            (false, false) => Answer::NotHeld,
+            (true, _) => Response::Granted,
+            (false, true) => Response::Reserved,
+            (false, false) => Response::NotHeld,
         }
     }
 
-    /// Releases the holder's key, and leaves a reservation in its place.
-    pub(crate) fn reserve(&mut self) -> Answer {
+    /// Replaces the holder's key with a reservation.
+    pub(crate) fn reserve(&mut self) -> Response {
         self.key = None;
         self.is_reserved = true;
-        Answer::Granted
+        Response::Granted
     }
 }
 
-/// A request to a node, or the answer to it.
+/// An in-flight request or its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Call {
     pub(crate) node: u8,
@@ -212,19 +217,19 @@ pub(crate) struct Call {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Operation {
     Acquire,
-    /// Acquires the lock again on a node that has lost the key, with a TTL of this many units.
+    /// Restores the key on a node that lost it, with the given TTL in time units.
     RestoreKey(u8),
-    /// The same with the first ticket of the queue, so it can claim a reservation.
+    /// Like `RestoreKey`, but carries the queue's first ticket so it can claim a reservation.
     RestoreWithTicket(u8),
     Extend,
-    /// A request of the previous extension, which has failed. Its answer is still processed.
+    /// A request from the previous, failed extension. Its response is still processed.
     EarlierExtend,
-    /// The client does not use the answer, but repeats the request until the node has received it.
+    /// The client retries until the node receives the request, and ignores the response.
     Release,
 }
 
 impl Operation {
-    /// Whether the operation can create a key.
+    /// Returns whether the operation can create a key.
     pub(crate) fn sets_key(self) -> bool {
         matches!(
             self,
@@ -235,16 +240,16 @@ impl Operation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Stage {
-    /// The request is on its way, and the client waits for the answer.
+    /// The request is in flight, and the client is waiting for the response.
     Awaited,
-    /// The request is on its way, but the client does not wait for the answer.
+    /// The request is in flight, but the client isn't waiting for the response.
     Unawaited,
-    /// The answer is on its way.
-    Answered(Answer),
+    /// The response is in flight.
+    Responded(Response),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     Granted,
     HeldByAnother,
     /// The key is reserved. The client sees this as "held by another".
@@ -253,13 +258,13 @@ pub(crate) enum Answer {
     Quarantined,
 }
 
-impl From<Answer> for NodeResponse {
-    fn from(answer: Answer) -> Self {
-        match answer {
-            Answer::Granted => Self::Vote(Vote::granted()),
-            Answer::HeldByAnother | Answer::Reserved => Self::Vote(Vote::held_by_another(None)),
-            Answer::NotHeld => Self::Vote(Vote::not_held()),
-            Answer::Quarantined => {
+impl From<Response> for NodeResponse {
+    fn from(response: Response) -> Self {
+        match response {
+            Response::Granted => Self::Vote(Vote::granted()),
+            Response::HeldByAnother | Response::Reserved => Self::Vote(Vote::held_by_another(None)),
+            Response::NotHeld => Self::Vote(Vote::not_held()),
+            Response::Quarantined => {
                 Self::Failed(Failure::new(FailureKind::Quarantined, Delivery::Refused))
             }
         }
@@ -282,7 +287,7 @@ pub(crate) enum Phase {
     Holding {
         lock: HeldLock,
         extension: Option<RunningExtension>,
-        /// The previous extension, if it has failed.
+        /// The previous extension, if it failed.
         earlier: Option<Extension>,
         /// The number of extensions so far.
         extensions: u8,
@@ -290,17 +295,17 @@ pub(crate) enum Phase {
     Crashed,
 }
 
-/// An extension that is not decided, or that may still restore keys.
+/// An extension that is undecided or may still restore keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RunningExtension {
     pub(crate) extension: Extension,
     pub(crate) started: u8,
-    /// The nodes that really granted the extension.
+    /// The nodes that actually granted the extension.
     pub(crate) granted: NodeSet,
     pub(crate) is_decided: bool,
 }
 
-/// An attempt or a lock that has ended before all nodes have answered.
+/// An attempt or lock that finished before every node responded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Cleanup {
     pub(crate) token: Token,
@@ -309,13 +314,13 @@ pub(crate) struct Cleanup {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// An attempt, with the nodes that must get a release once they have answered.
+    /// An attempt, with the nodes that may need a release once they respond.
     Attempt(NodeSet),
     Lock(HeldLock),
 }
 
 impl State {
-    /// The locks that have ended, but are still being cleaned up.
+    /// Returns the released or lost locks that are still being cleaned up.
     pub(crate) fn ended_locks(&self) -> impl Iterator<Item = &HeldLock> {
         let cleanups = self.clients.iter().flat_map(|client| &client.cleanups);
         cleanups.filter_map(|cleanup| match &cleanup.after {
@@ -324,7 +329,7 @@ impl State {
         })
     }
 
-    /// The lock that a client holds, if it is valid.
+    /// Returns the client's lock if it's valid.
     pub(crate) fn valid_lock(&self, client: usize) -> Option<&HeldLock> {
         match &self.clients[client].phase {
             Phase::Holding { lock, .. } if lock.is_valid(at(self.now)) => Some(lock),
@@ -332,14 +337,14 @@ impl State {
         }
     }
 
-    /// Whether there are no requests, answers, attempts or locks.
-    pub(crate) fn is_quiet(&self) -> bool {
+    /// Returns whether no messages are in flight and no client is acquiring or holding the lock.
+    pub(crate) fn is_quiescent(&self) -> bool {
         let is_done = |client: &Client| matches!(client.phase, Phase::Idle | Phase::Crashed);
         self.calls.is_empty() && self.clients.iter().all(is_done)
     }
 
     /// Hashes the parts of a node's state that can affect later events.
-    fn hash_of_node(&self, node: usize) -> u64 {
+    fn node_hash(&self, node: usize) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.nodes[node].hash(&mut hasher);
         for call in self
@@ -377,7 +382,7 @@ impl State {
                 match &cleanup.after {
                     Ended::Attempt(pending) => pending.contains(node).hash(&mut hasher),
                     Ended::Lock(lock) => {
-                        let granted = Answer::Granted.into();
+                        let granted = Response::Granted.into();
                         lock.clone()
                             .on_late_response(node, granted)
                             .hash(&mut hasher);
@@ -389,9 +394,9 @@ impl State {
     }
 }
 
-/// States have the same hash if they differ only in the order of the nodes, or in what cannot
-/// influence the future. The model checker explores only one of them.
-/// [`symmetry`](crate::explore::check_symmetry) checks that this misses nothing.
+/// Symmetry reduction: states hash equally if they differ only in node order or in details that
+/// can't affect later events, so the model checker explores just one of them.
+/// [`assert_symmetry`](crate::explore::assert_symmetry) verifies that this is sound.
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         (self.now, self.faults, self.violation).hash(hasher);
@@ -418,7 +423,7 @@ impl Hash for State {
                 cleanup.token.hash(hasher);
                 match &cleanup.after {
                     Ended::Attempt(_) => 0_u8.hash(hasher),
-                    // The validity of an ended lock matters only if a bug revives it.
+                    // A released or lost lock's validity only matters if a bug revives it.
                     Ended::Lock(lock) => {
                         let is_revived = lock.is_valid(Moment::ORIGIN);
                         is_revived.then(|| lock.valid_until()).hash(hasher);
@@ -427,7 +432,7 @@ impl Hash for State {
             }
         }
         let mut nodes: Vec<u64> = (0..self.nodes.len())
-            .map(|node| self.hash_of_node(node))
+            .map(|node| self.node_hash(node))
             .collect();
         nodes.sort_unstable();
         nodes.hash(hasher);

@@ -1,12 +1,11 @@
-//! The settings of a world: how many clients, nodes and time units there are, and which faults can
-//! happen.
+//! The model's parameters: the number of clients, nodes and time units, and the faults to inject.
 
 use redlock_core::Ttl;
 use redlock_core::rules::{Drift, Timing};
 
 use crate::{
     defects::Defect,
-    explore::Explored,
+    explore::Explorable,
     properties,
     state::{Faults, Token, UNIT},
 };
@@ -16,12 +15,12 @@ use crate::{
 pub(crate) struct World {
     pub(crate) name: &'static str,
     pub(crate) nodes: usize,
-    /// How long a new lock is valid. Its TTL is one unit longer, for clock drift.
+    /// How long a new lock is valid. Its TTL is one unit longer to allow for clock drift.
     pub(crate) validity: u8,
     /// How long a lock is valid after an extension.
     pub(crate) extended_validity: u8,
     pub(crate) grace: u8,
-    /// Zero for no maximum.
+    /// The maximum hold time, or zero for no limit.
     pub(crate) max_hold: u8,
     /// Whether clients restore the key on nodes that have lost it.
     pub(crate) restores_keys: bool,
@@ -29,29 +28,29 @@ pub(crate) struct World {
     pub(crate) reserves_keys: bool,
     /// The time at which the clock stops.
     pub(crate) end: u8,
-    /// The number of attempts of each client.
+    /// How many attempts each client makes.
     pub(crate) attempts: [u8; 2],
-    /// The number of extensions of each lock.
+    /// How many times each lock can be extended.
     pub(crate) extensions: u8,
     pub(crate) faults: Faults,
     /// Whether a request can still reach the node after the client has seen it fail.
     pub(crate) delayed_requests: bool,
     pub(crate) order: Order,
-    /// What a node still has after a restart.
+    /// Whether a node's data survives a restart.
     pub(crate) data: Data,
-    /// How long a node does not vote after a restart without its data.
+    /// How long a node abstains from voting after a restart with data loss.
     pub(crate) quarantine: u8,
-    /// Whether keys may stay until they expire after a crash of a client or a duplicated request.
+    /// Whether keys may be left to expire after a client crash or a duplicate request.
     pub(crate) may_leave_keys: bool,
     pub(crate) defect: Option<Defect>,
 }
 
-/// The order in which a node receives the requests with one token.
+/// The order in which a node receives requests that share a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// The order in which they were sent, as on a single connection.
+    /// Send order, as on a single connection.
     Sent,
-    /// Any order, as on several connections.
+    /// Any order, as with multiple connections.
     Any,
 }
 
@@ -83,14 +82,14 @@ pub(crate) const TWO_NODES: World = World {
     defect: None,
 };
 
-/// Two nodes form a majority, so the third may answer after the lock has been released.
+/// Two nodes form a quorum, so the third may respond after the lock has been released.
 pub(crate) const THREE_NODES: World = World {
     name: "3 nodes",
     nodes: 3,
     ..TWO_NODES
 };
 
-/// Variants of a world.
+/// Builder methods.
 impl World {
     pub(crate) fn named(self, name: &'static str) -> Self {
         Self { name, ..self }
@@ -103,7 +102,7 @@ impl World {
         }
     }
 
-    /// Sets the number of attempts of the first client.
+    /// Sets how many attempts the first client makes.
     pub(crate) fn attempts(self, first: u8) -> Self {
         Self {
             attempts: [first, self.attempts[1]],
@@ -111,8 +110,8 @@ impl World {
         }
     }
 
-    /// Allows this many extensions per lock, and raises the validity to two units to leave time for
-    /// them.
+    /// Allows this many extensions per lock, raises the validity to two units to leave time for
+    /// them, and stops the clock at `end`.
     pub(crate) fn extensions(self, extensions: u8, end: u8) -> Self {
         Self {
             validity: 2,
@@ -123,8 +122,8 @@ impl World {
         }
     }
 
-    /// Allows one extension, whose TTL is shorter than that of the lock.
-    pub(crate) fn with_a_short_extension(self) -> Self {
+    /// Allows one extension with a shorter TTL than the lock's.
+    pub(crate) fn with_short_extension(self) -> Self {
         Self {
             extended_validity: 1,
             ..self.extensions(1, 3)
@@ -228,7 +227,7 @@ impl World {
     }
 }
 
-/// Translates the settings for the rules and for the nodes.
+/// Derived settings for the rules and the nodes.
 impl World {
     pub(crate) fn ttl(&self) -> Ttl {
         Ttl::new(UNIT * u32::from(self.validity + 1)).expect("a valid constant")
@@ -247,12 +246,12 @@ impl World {
         }
     }
 
-    /// When a key expires on a node with the fastest clock that the drift allows.
+    /// Returns when a key expires on the fastest clock within the drift allowance.
     pub(crate) fn expiry(&self, now: u8, validity: u8) -> u8 {
         now + validity + self.grace
     }
 
-    /// The token that nodes store.
+    /// Returns the token as the nodes store it.
     pub(crate) fn stored_token(&self, token: Token) -> Token {
         let attempt = if self.defect == Some(Defect::TokenReused) {
             1
@@ -263,7 +262,7 @@ impl World {
     }
 }
 
-impl Explored for World {
+impl Explorable for World {
     const REQUIRED: &'static [&'static str] = properties::REQUIRED;
 
     fn name(&self) -> &'static str {

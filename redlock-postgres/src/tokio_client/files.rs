@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_matching_line_has_the_password() {
+    fn pgpass_lookup_uses_first_matching_line() {
         let lines =
             "#h:*:*:*:comment\nh:1:db\nh:2:*:*:other\n\\:\\:1:*:*:u:a\\:b\\\\\r\n*:*:db:u:last";
         let file = PasswordFile(lines.to_owned());

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn keepalive_starts_early_unless_the_url_sets_it() {
+    fn keepalive_has_short_defaults_that_url_can_override() {
         let seconds = |url| {
             let config = endpoints(url).unwrap().remove(0).config;
             let interval = config.get_keepalives_interval().unwrap();

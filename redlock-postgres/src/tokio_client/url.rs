@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn all_parts_of_a_url_are_decoded() {
+    fn all_url_components_are_decoded() {
         let url = "postgresql://u:a%3F'%5Cb@h:7,[::1]/db?table=t&user=me@server&ssl-mode=allow";
         let parameters = parse(url, &[]).unwrap();
         assert_eq!(parameters.get("table"), Some("t"));
@@ -300,14 +300,14 @@ mod tests {
     }
 
     #[test]
-    fn variables_fill_in_only_what_the_url_leaves_out() {
+    fn env_vars_apply_only_to_parameters_missing_from_url() {
         let parameters = parse("postgres://a", &[("PGHOST", "b"), ("PGPORT", "7")]).unwrap();
         assert_eq!(parameters.get("host"), Some("a"));
         assert_eq!(parameters.get("port"), Some("7"));
     }
 
     #[test]
-    fn unsupported_security_is_an_error() {
+    fn unsupported_security_parameters_are_rejected() {
         for (name, key, _) in UNSUPPORTED_PARAMS {
             assert!(parse(&format!("postgres://h?{name}=require"), &[]).is_err());
             assert!(parse("postgres://h", &[(key, "require")]).is_err());
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_do_not_show_the_password() {
+    fn errors_do_not_leak_password() {
         for url in [
             "redis://u:secret@h",
             "postgres://u:a@secret@h",

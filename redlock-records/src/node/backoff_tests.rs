@@ -1,4 +1,4 @@
-//! Tests reconnect and write backoff in virtual time.
+//! Verifies reconnect and write backoff against a fake server, in virtual time.
 
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
@@ -15,11 +15,11 @@ use crate::{
     fixtures::{Table, acquire, request},
 };
 
-/// The address of a server. A failover replaces the server behind it.
+/// A stable address that points to a different server after a failover.
 #[derive(Clone)]
 struct Address(Arc<Mutex<Server>>);
 
-/// Each clone acts as a connection.
+/// A handle to the fake server. Each clone acts as a connection.
 #[derive(Clone, Default, derive_more::Deref)]
 struct Server(Arc<ServerState>);
 
@@ -30,7 +30,7 @@ struct ServerState {
     handshakes: AtomicUsize,
     aborted_handshakes: AtomicUsize,
     closed: AtomicUsize,
-    /// The server keeps a connection for each of them.
+    /// The number of writes that have hung. Each one ties up a server connection.
     hanging_writes: AtomicUsize,
 }
 
@@ -42,7 +42,7 @@ enum Health {
     Frozen,
     /// The server responds, but commits hang.
     DiskFull,
-    /// Each swap finds that its record has changed.
+    /// Every swap fails with a conflict.
     Contended,
     UntrustedCertificate,
 }
@@ -52,7 +52,8 @@ impl Server {
         self.health.send_replace(health);
     }
 
-    /// Waits while the server is frozen.
+    /// Waits until the server is no longer frozen, then returns its health, or an error if it's
+    /// down.
     async fn receive(&self) -> Result<Health> {
         let mut health = self.health.subscribe();
         let thawed = health.wait_for(|health| *health != Health::Frozen).await;
@@ -121,7 +122,7 @@ impl RecordConnection for Server {
     }
 
     async fn keys(&mut self, _: Option<&RecordKey>, _: u32) -> Result<Vec<RecordKey>> {
-        unreachable!("these tests list nothing")
+        unreachable!("these tests never list keys")
     }
 
     async fn sweep(&mut self, _: u32) -> Result<u64> {
@@ -134,12 +135,12 @@ impl RecordConnection for Server {
     }
 }
 
-/// The connections of a node, and the server behind them.
+/// A node's connection pool and the server it initially connects to.
 struct Process {
     pool: Pool,
     address: Address,
     server: Server,
-    names: AtomicUsize,
+    next_resource: AtomicUsize,
 }
 
 impl Process {
@@ -151,14 +152,14 @@ impl Process {
             pool: Pool::new(Arc::new(address.clone()), RiskPolicy::Accept),
             address,
             server,
-            names: AtomicUsize::new(0),
+            next_resource: AtomicUsize::new(0),
         }
     }
 
-    /// Acquires a new name.
+    /// Acquires a lock on a previously unused resource.
     async fn lock(&self) -> Result<Reply> {
         let mut request = request("a", "mine", acquire(None));
-        let name = self.names.fetch_add(1, SeqCst).to_string();
+        let name = self.next_resource.fetch_add(1, SeqCst).to_string();
         request.resources = Resource::new(name).unwrap().into();
         let mut connection = self.pool.get().await;
         Session::new("store", &mut connection).call(&request).await
@@ -179,7 +180,7 @@ impl Process {
         join_all((0..8).map(caller)).await;
     }
 
-    /// The time until the next lock is granted.
+    /// Retries until a lock request succeeds, and returns the elapsed time.
     async fn recovery_time(&self) -> Duration {
         let start = Instant::now();
         let lock = async {
@@ -198,7 +199,7 @@ async fn errors_that_count_toward_host_block_back_off() {
     process.run_load_for(30 * SECOND).await;
     // Every connection tries once, followed by single retries after 1 s, 5 s and 21 s.
     assert_eq!(process.server.handshakes.load(SeqCst), 4 + 3);
-    // After 85 s and 341 s, and then every five minutes.
+    // Further retries follow at 85 s and 341 s, then every five minutes.
     process.run_load_for(1770 * SECOND).await;
     assert_eq!(process.server.handshakes.load(SeqCst), 4 + 3 + 2 + 4);
     let error = process.lock().await.unwrap_err();
@@ -234,7 +235,7 @@ async fn handshakes_with_frozen_server_are_not_aborted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_at_a_new_address_is_found_within_ten_seconds() {
+async fn failover_from_frozen_server_recovers_within_ten_seconds() {
     let process = Process::new(Health::Frozen);
     let failover = async {
         sleep(1001 * SECOND).await;
@@ -246,15 +247,16 @@ async fn a_server_at_a_new_address_is_found_within_ten_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn few_writes_start_while_commits_hang() {
+async fn writes_back_off_while_commits_hang() {
     let process = Process::new(Health::DiskFull);
     process.run_load_for(60 * SECOND).await;
     let after_a_minute = process.server.hanging_writes.load(SeqCst);
-    // Up to seven start before the fourth timeout, and then one after 5 s, 10 s, 20 s and 40 s.
+    // Up to seven writes start before the fourth timeout, followed by single retries after 5 s,
+    // 10 s, 20 s and 40 s.
     assert!(after_a_minute <= 7 + 4, "{after_a_minute}");
     process.run_load_for(600 * SECOND).await;
     let later = process.server.hanging_writes.load(SeqCst) - after_a_minute;
-    assert_eq!(later, 10, "one each minute");
+    assert_eq!(later, 10, "expected one write per minute");
 
     let error = process.lock().await.unwrap_err();
     assert!(error.to_string().contains("backing off"), "{error}");
@@ -262,12 +264,12 @@ async fn few_writes_start_while_commits_hang() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn locks_work_on_new_primary_while_commits_hang_on_old_one() {
-    // Fail over at every point during the longest backoff.
+async fn failover_recovers_while_commits_hang_on_old_primary() {
+    // Fail over at various points in the maximum backoff interval.
     for seconds in (200..260).step_by(7) {
         let process = Process::new(Health::DiskFull);
         process.run_load_for(seconds * SECOND).await;
-        // The old primary keeps its connections, and still serves reads.
+        // The old primary keeps its connections open and still serves reads.
         *locked(&process.address.0) = Server::default();
         let recovery = process.recovery_time().await;
         assert!(recovery <= 60 * SECOND, "{seconds}: {recovery:?}");
@@ -278,11 +280,11 @@ async fn locks_work_on_new_primary_while_commits_hang_on_old_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stall_in_the_middle_of_all_swaps_does_not_delay_the_recovery() {
+async fn mid_swap_stall_on_all_connections_does_not_delay_recovery() {
     for stall in [4, 6, 12, 30] {
         let process = Process::new(Health::Healthy);
         let stall = async {
-            // The reads have completed by then.
+            // Freeze the server after the reads complete, but before the swaps do.
             sleep(ROUND_TRIP + ROUND_TRIP / 2).await;
             process.server.set(Health::Frozen);
             sleep(stall * SECOND).await;
@@ -293,9 +295,9 @@ async fn a_stall_in_the_middle_of_all_swaps_does_not_delay_the_recovery() {
     }
 }
 
-/// A semi-synchronous replica that hangs stops all commits for ten seconds.
+/// An unresponsive semi-synchronous replica blocks all commits for ten seconds.
 #[tokio::test(start_paused = true)]
-async fn commits_that_hang_for_twelve_seconds_do_not_delay_the_recovery() {
+async fn brief_commit_stall_does_not_delay_recovery() {
     let process = Process::new(Health::DiskFull);
     let repair = async {
         sleep(12 * SECOND).await;

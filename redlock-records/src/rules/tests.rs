@@ -1,16 +1,19 @@
-//! The conformance suite and the simulation test these rules through the testkit's nodes. The
-//! tests here cover exact values, and which requests change a state.
+//! Verifies exact fencing counter values, and which requests modify the state, by applying the
+//! rules directly to a `State`.
+//!
+//! The conformance suite and the simulator cover the remaining behavior through the testkit's
+//! nodes.
 
 use redlock_core::{NodeResponse, Refusal, Resource, Ticket};
 
 use super::*;
 
-/// A time in 2001, in microseconds.
+/// A Unix timestamp in 2001, in microseconds.
 const START: u64 = 1_000_000_000_000_000;
 const SECOND: u64 = 1_000_000;
 const DAY_MICROS: u64 = 24 * 3600 * SECOND;
 
-/// Executes a request for the given token, at an offset in microseconds from [`START`].
+/// Executes a request for `token`, `now` microseconds after [`START`].
 fn send(
     state: &mut State,
     token: &str,
@@ -32,13 +35,13 @@ fn acquire_for(seconds: u64, fence: Option<u64>) -> Operation {
     Operation::Acquire { ttl, fence }
 }
 
-/// Acquires for a second, and returns the counter from the vote.
+/// Tries to acquire the lock with a one-second TTL, and returns the vote's fencing counter.
 fn counter(state: &mut State, token: &str, fence: u64, now: u64) -> Option<u64> {
     let vote = send(state, token, acquire_for(1, Some(fence)), None, now).unwrap();
     NodeResponse::Vote(vote).fence().map(Fence::get)
 }
 
-fn unlock(state: &mut State, token: &str, now: u64) {
+fn assert_releases(state: &mut State, token: &str, now: u64) {
     let vote = send(state, token, Operation::Release { notify: true }, None, now);
     assert_eq!(vote, Ok(Vote::granted()));
 }
@@ -53,23 +56,23 @@ fn granted_with(counter: u64) -> Vote {
 }
 
 #[test]
-fn a_counter_follows_the_clock_with_each_new_holder() {
+fn fencing_counter_catches_up_with_clock_for_each_new_holder() {
     let state = &mut State::default();
     assert_eq!(counter(state, "a", 0, 5), Some(START + 6));
-    assert_eq!(counter(state, "a", 0, 7), Some(START + 6), "it is held");
+    assert_eq!(counter(state, "a", 0, 7), Some(START + 6), "same holder");
     assert_eq!(
         counter(state, "b", 0, 8),
         Some(START + 6),
-        "a refusal has it too"
+        "a refusal should also report the counter"
     );
-    unlock(state, "a", 9);
+    assert_releases(state, "a", 9);
     assert_eq!(counter(state, "b", 0, 10), Some(START + 11));
     let expired = 2 * SECOND;
     assert_eq!(counter(state, "c", 0, expired), Some(START + expired + 1));
 }
 
 #[test]
-fn a_larger_fence_raises_the_counter_unless_it_is_implausible() {
+fn larger_fence_raises_counter_unless_over_a_day_ahead() {
     let state = &mut State::default();
     for (fence, expected) in [
         (100, 101),
@@ -81,12 +84,12 @@ fn a_larger_fence_raises_the_counter_unless_it_is_implausible() {
             counter(state, "a", START + fence, 0),
             Some(START + expected)
         );
-        unlock(state, "a", 0);
+        assert_releases(state, "a", 0);
     }
 }
 
 #[test]
-fn only_the_holder_raises_the_counter_and_never_lowers_it() {
+fn raise_fence_requires_the_lock_and_never_lowers_counter() {
     let state = &mut State::default();
     counter(state, "a", 0, 0);
     assert_eq!(raise(state, "a", START + 7, 0), granted_with(START + 7));
@@ -97,12 +100,12 @@ fn only_the_holder_raises_the_counter_and_never_lowers_it() {
         Vote::Refused(Refusal::HeldByAnother { .. })
     ));
     assert_eq!(raise(state, "a", 0, 0), granted_with(START + 7));
-    unlock(state, "a", 0);
+    assert_releases(state, "a", 0);
     assert_eq!(raise(state, "a", START + 9, 0), Vote::not_held());
 }
 
 #[test]
-fn a_counter_that_was_lost_while_its_lock_is_held_starts_again_when_it_is_raised() {
+fn raise_fence_restarts_lost_counter_from_clock() {
     let state = &mut State::default();
     counter(state, "a", 0, 0);
     state.lock.counter = None;
@@ -111,7 +114,7 @@ fn a_counter_that_was_lost_while_its_lock_is_held_starts_again_when_it_is_raised
 }
 
 #[test]
-fn an_exhausted_counter_grants_nothing() {
+fn exhausted_fencing_counter_rejects_acquire() {
     let mut state = State::default();
     state.lock.counter = Some(Fence::MAX);
     let before = state.clone();
@@ -121,7 +124,7 @@ fn an_exhausted_counter_grants_nothing() {
 }
 
 #[test]
-fn a_poll_changes_only_the_queue_and_only_every_few_seconds() {
+fn polling_changes_only_the_queue_and_only_every_few_seconds() {
     let state = &mut State::default();
     counter(state, "holder", 0, 0);
     let ttl = Ttl::new(Duration::from_secs(60)).unwrap();
@@ -140,7 +143,7 @@ fn a_poll_changes_only_the_queue_and_only_every_few_seconds() {
 }
 
 #[test]
-fn a_ticket_that_does_not_fit_into_the_queue_changes_nothing() {
+fn full_queue_ignores_new_ticket() {
     let state = &mut State::default();
     let acquire = acquire_for(60, None);
     send(state, "holder", acquire, None, 0).unwrap();

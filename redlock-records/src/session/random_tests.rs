@@ -1,7 +1,8 @@
-//! Randomly interleaves several clients' reads, swaps, late swaps, lost replies and sweeps.
+//! Verifies mutual exclusion and fencing token order against an in-memory table by randomly
+//! interleaving several clients' reads and swaps with delayed requests, lost replies and sweeps.
 //!
-//! The simulation executes each request atomically, so only this test covers these interleavings.
-//! Each run depends only on its seed.
+//! The simulator executes each request atomically, so only these tests cover such interleavings.
+//! Runs are deterministic for a given seed.
 
 use std::{
     cell::RefCell,
@@ -19,7 +20,7 @@ use super::*;
 use crate::fixtures::{RELEASE, TTL, Table, acquire, closed, extend, request};
 
 #[test]
-fn locks_are_exclusive_and_fencing_tokens_increase() {
+fn mutual_exclusion_holds_and_fencing_tokens_increase() {
     let mut grants = 0;
     for seed in 0..SEEDS {
         let history = run(seed, None);
@@ -30,30 +31,30 @@ fn locks_are_exclusive_and_fencing_tokens_increase() {
 }
 
 #[test]
-fn a_swap_that_does_not_compare_gives_two_holders() {
-    let mut runs = (0..SEEDS).map(|seed| run(seed, Some(Flaw::SwapDoesNotCompare)));
+fn unconditional_swap_violates_mutual_exclusion() {
+    let mut runs = (0..SEEDS).map(|seed| run(seed, Some(InjectedBug::UnconditionalSwap)));
     assert!(runs.any(|history| history.violation == Some(Violation::TwoHolders)));
 }
 
 #[test]
-fn a_sweep_that_deletes_counters_gives_a_smaller_token() {
-    let mut runs = (0..SEEDS).map(|seed| run(seed, Some(Flaw::SweepDeletesCounters)));
-    assert!(runs.any(|history| history.violation == Some(Violation::SmallerToken)));
+fn sweeping_counters_violates_fencing_token_order() {
+    let mut runs = (0..SEEDS).map(|seed| run(seed, Some(InjectedBug::SweepDeletesCounters)));
+    assert!(runs.any(|history| history.violation == Some(Violation::NonIncreasingToken)));
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Flaw {
-    SwapDoesNotCompare,
+enum InjectedBug {
+    UnconditionalSwap,
     SweepDeletesCounters,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Violation {
     TwoHolders,
-    SmallerToken,
+    NonIncreasingToken,
 }
 
-fn run(seed: u64, flaw: Option<Flaw>) -> History {
+fn run(seed: u64, bug: Option<InjectedBug>) -> History {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let table = Rc::new(RefCell::new(Table::default()));
     let history = Rc::new(RefCell::new(History::default()));
@@ -65,7 +66,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> History {
             rng: Xoshiro256PlusPlus::from_rng(&mut rng),
             connection: Connection {
                 network: Arc::clone(&network),
-                flaw,
+                bug,
             },
             table: Rc::clone(&table),
             history: Rc::clone(&history),
@@ -77,19 +78,20 @@ fn run(seed: u64, flaw: Option<Flaw>) -> History {
         clients.run_until_stalled();
         let mut table = table.borrow_mut();
         let mut network = network.lock().unwrap();
-        // Prefer new messages, so that some stay in flight while other clients finish a lock.
+        // Favor recent messages, so that older ones stay in flight while other clients complete a
+        // lock/unlock cycle.
         let mut position = || rng.random_range(0..network.len());
         let index = position().max(position()).max(position());
         match rng.random_range(0..100) {
             0..2 => table.advance(TTL.mul_f64(rng.random_range(0.0..1.2))),
-            2..12 if flaw == Some(Flaw::SweepDeletesCounters) => {
+            2..12 if bug == Some(InjectedBug::SweepDeletesCounters) => {
                 let is_held = |data: &[u8]| data.windows(5).any(|field| field == b"held,");
                 table.records.retain(|_, record| is_held(&record.data));
             }
             2..12 => drop(table.sweep(u32::MAX)),
             // The request is lost.
             12 => drop(network.remove(index)),
-            // The client gives up, and the request arrives later.
+            // The client times out, but the request stays in flight.
             13..15 => network[index].time_out(),
             // The reply is lost.
             15..17 => {
@@ -103,10 +105,10 @@ fn run(seed: u64, flaw: Option<Flaw>) -> History {
     history.take()
 }
 
-/// What the clients were promised.
+/// The grants that clients have received, and the first safety violation among them.
 #[derive(Default)]
 struct History {
-    /// Each resource's holder and the end of its validity.
+    /// Each resource's holder and the time its lock expires.
     holders: BTreeMap<Resource, (u32, StoreTime)>,
     last_tokens: BTreeMap<Resource, Fence>,
     grants: u64,
@@ -114,7 +116,7 @@ struct History {
 }
 
 impl History {
-    /// Records that a client holds these resources from now until this time.
+    /// Records that `client` holds `resources` from `now` to `until`.
     fn record_hold(
         &mut self,
         client: u32,
@@ -132,17 +134,18 @@ impl History {
 
     fn record_token(&mut self, name: &Resource, token: Fence) {
         if self.last_tokens.insert(name.clone(), token) >= Some(token) {
-            self.violation.get_or_insert(Violation::SmallerToken);
+            self.violation.get_or_insert(Violation::NonIncreasingToken);
         }
     }
 }
 
-/// Locks, extends and releases as the core would, and trusts a grant for its TTL.
+/// A client that acquires, extends and releases locks like the core does, trusting each grant for
+/// its full TTL.
 struct Client {
     number: u32,
     rng: Xoshiro256PlusPlus,
     connection: Connection,
-    /// Only for its clock.
+    /// Used only to read the clock.
     table: Rc<RefCell<Table>>,
     history: Rc<RefCell<History>>,
 }
@@ -171,7 +174,8 @@ impl Client {
             while matches!(vote, Some(Vote::Granted { .. })) && self.rng.random_bool(0.4) {
                 vote = self.hold(&request(names, &token, extend())).await;
             }
-            // A client that crashes releases nothing, and its work may last until its lock ends.
+            // Occasionally simulate a crash: the client never releases the lock, and its work may
+            // continue until the lock expires.
             if self.rng.random_bool(0.97) {
                 let is_other_client = |_: &_, (client, _): &mut (u32, _)| *client != self.number;
                 self.history.borrow_mut().holders.retain(is_other_client);
@@ -180,8 +184,8 @@ impl Client {
         }
     }
 
-    /// Sends an acquire or an extension. Returns `None` after an error, or if the reply is too
-    /// late.
+    /// Sends an acquire or extend request and records any grant. Returns `None` if the request
+    /// fails or the reply arrives after the TTL has elapsed.
     async fn hold(&mut self, request: &Request) -> Option<Vote> {
         let until = self.table.borrow().now.saturating_add(TTL);
         let vote = self.call(request).await?;
@@ -224,7 +228,7 @@ impl Message {
 
 struct Connection {
     network: Network,
-    flaw: Option<Flaw>,
+    bug: Option<InjectedBug>,
 }
 
 impl Connection {
@@ -260,9 +264,9 @@ impl RecordConnection for Connection {
     ) -> Result<bool> {
         let old = old.cloned();
         let new = new.clone();
-        let flaw = self.flaw;
+        let bug = self.bug;
         self.send(move |table| {
-            if flaw == Some(Flaw::SwapDoesNotCompare) {
+            if bug == Some(InjectedBug::UnconditionalSwap) {
                 table.records.insert(new.key.clone(), new);
                 return true;
             }
@@ -272,11 +276,11 @@ impl RecordConnection for Connection {
     }
 
     async fn keys(&mut self, _: Option<&RecordKey>, _: u32) -> Result<Vec<RecordKey>> {
-        unreachable!("the clients list nothing")
+        unreachable!("clients never list keys")
     }
 
     async fn sweep(&mut self, _: u32) -> Result<u64> {
-        unreachable!("the clients do not sweep")
+        unreachable!("clients never sweep")
     }
 }
 

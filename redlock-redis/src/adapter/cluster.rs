@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_are_those_of_redis() {
+    fn hash_slots_match_redis() {
         // The expected values match `CLUSTER KEYSLOT`.
         assert_eq!(hash_slot("123456789"), 12_739);
         assert_eq!(hash_slot("{user1000}.following"), hash_slot("user1000"));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn each_slot_has_a_tag() {
+    fn every_slot_has_a_printable_hash_tag() {
         for slot in 0..SLOT_COUNT {
             let tag = slot_tag(slot);
             assert!(

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn all_servers_of_a_cluster_have_the_settings_of_the_first() {
+    fn cluster_seeds_inherit_first_host_settings() {
         let url = NodeUrl::parse("rediss-cluster://u:p%40@a?node=b:2&protocol=resp3&node=[::1]");
         let servers = ["a:6379", "b:2", "[::1]:6379"];
         let servers = servers.map(|host| server(&format!("rediss://u:p%40@{host}?protocol=3")));

@@ -1,3 +1,5 @@
+//! Verifies the faults that `FaultyNode` injects, against an in-memory node on simulated time.
+
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
@@ -56,7 +58,7 @@ fn dropped_reply_takes_effect_but_dropped_request_does_not() {
 }
 
 #[test]
-fn a_duplicate_is_executed_twice() {
+fn duplicated_request_executes_twice() {
     let fixture = fixture();
     fixture
         .node
@@ -68,7 +70,7 @@ fn a_duplicate_is_executed_twice() {
 }
 
 #[test]
-fn a_call_that_hangs_never_returns() {
+fn hang_faults_leave_call_pending() {
     let fixture = fixture();
     fixture
         .node
@@ -81,7 +83,7 @@ fn a_call_that_hangs_never_returns() {
 }
 
 #[test]
-fn delays_are_slept_before_or_after_the_call() {
+fn delay_faults_apply_before_or_after_call() {
     let fixture = fixture();
     let script = [Fault::DelayRequest(5 * MS), Fault::DelayReply(7 * MS)];
     fixture.node.script(RequestKind::Acquire, script);
@@ -115,7 +117,7 @@ fn refusals_and_errors_do_not_reach_the_node() {
 }
 
 #[test]
-fn notifications_and_their_subscriptions_meet_the_faults_of_their_kind() {
+fn faults_apply_to_subscribe_queue_and_release_requests() {
     let FaultyNodeTest {
         sim,
         memory,
@@ -155,7 +157,7 @@ fn notifications_and_their_subscriptions_meet_the_faults_of_their_kind() {
 }
 
 #[test]
-fn fenced_acquires_meet_the_faults_of_acquires_and_raised_fences_their_own() {
+fn faults_apply_to_fenced_acquire_and_raise_fence() {
     let FaultyNodeTest {
         sim,
         memory,
@@ -180,7 +182,7 @@ fn fenced_acquires_meet_the_faults_of_acquires_and_raised_fences_their_own() {
 }
 
 #[test]
-fn listings_and_resets_meet_faults() {
+fn faults_apply_to_list_and_reset() {
     let fixture = fixture();
     let FaultyNodeTest {
         sim,
@@ -199,11 +201,15 @@ fn listings_and_resets_meet_faults() {
     node.script(RequestKind::Reset, [Fault::DropReply]);
     let reset = || sim.block_on(node.reset(resource));
     assert_eq!(reset().unwrap_err().kind(), FailureKind::Closed);
-    assert_eq!(reset().unwrap(), None, "the first reset was executed");
+    assert_eq!(
+        reset().unwrap(),
+        None,
+        "the first reset should have taken effect"
+    );
 }
 
 #[test]
-fn the_wrapped_node_determines_the_supported_features() {
+fn wrapped_node_determines_capabilities() {
     let fixture = fixture();
     assert!(fixture.node.info().supports(Capability::Fencing));
     fixture.memory.disable(Capability::Fencing);

@@ -1,3 +1,5 @@
+//! Verifies `MemoryNode`'s subscriptions and release notifications, including injected faults.
+
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt, stream::BoxStream};
@@ -24,8 +26,8 @@ fn fixture() -> NotificationTest {
     }
 }
 
-/// The notifications that have arrived, and whether the stream has ended.
-fn read(stream: &mut BoxStream<'static, Notification>) -> (Vec<Notification>, bool) {
+/// Returns the buffered notifications and whether the stream has closed.
+fn drain(stream: &mut BoxStream<'static, Notification>) -> (Vec<Notification>, bool) {
     let mut notifications = Vec::new();
     loop {
         match stream.next().now_or_never() {
@@ -73,7 +75,7 @@ impl NotificationTest {
     }
 }
 
-/// The notification of a release without a queue.
+/// The notification that a release sends when the queue is empty.
 const FREE: Notification = Notification::new(None);
 
 #[test]
@@ -97,10 +99,10 @@ fn only_granted_release_with_notify_sends_notification() {
     let vote = Vote::held_by(fixture.token.fingerprint(), remaining);
     assert_eq!(refused.unwrap().unwrap(), vote);
     fixture.node.evict(&fixture.orders);
-    assert_eq!(read(&mut stream), (vec![], false));
+    assert_eq!(drain(&mut stream), (vec![], false));
     fixture.notify().unwrap();
     let notification = FREE;
-    assert_eq!(read(&mut stream), (vec![notification], false));
+    assert_eq!(drain(&mut stream), (vec![notification], false));
     let calls = fixture.node.calls();
     assert_eq!((calls.subscribe, calls.release), (1, 3));
     assert_eq!(calls.total(), 7);
@@ -118,8 +120,8 @@ fn crash_or_disconnect_ends_streams_after_unread_notifications() {
         fixture.node.restart();
         let mut later = fixture.subscribe();
         assert_eq!(fixture.acquire_and_release(), Vote::granted());
-        assert_eq!(read(&mut stream), (vec![FREE], true));
-        assert_eq!(read(&mut later), (vec![FREE], false));
+        assert_eq!(drain(&mut stream), (vec![FREE], true));
+        assert_eq!(drain(&mut later), (vec![FREE], false));
     }
 }
 
@@ -135,7 +137,7 @@ fn subscribing_to_a_crashed_node_fails() {
 }
 
 #[test]
-fn a_hung_node_subscribes_later_unless_the_caller_has_gone() {
+fn hung_node_subscribes_on_resume_unless_cancelled() {
     let fixture = fixture();
     fixture.node.hang();
     let mut waiting = fixture.node.subscribe_to(&fixture.orders, None);
@@ -147,7 +149,7 @@ fn a_hung_node_subscribes_later_unless_the_caller_has_gone() {
     assert_eq!(
         fixture.node.calls().subscribe,
         2,
-        "both requests had been sent"
+        "both requests should reach the node"
     );
     assert_eq!(fixture.node.subscription_count(&fixture.orders), 1);
     let mut stream = waiting.now_or_never().unwrap().unwrap();
@@ -159,17 +161,17 @@ fn a_hung_node_subscribes_later_unless_the_caller_has_gone() {
             .release_and_notify(&fixture.orders, &fixture.token)
     );
     assert!(release.as_mut().now_or_never().is_none());
-    assert_eq!(read(&mut stream), (vec![], false));
+    assert_eq!(drain(&mut stream), (vec![], false));
     fixture.node.resume();
-    assert_eq!(read(&mut stream), (vec![FREE], false));
+    assert_eq!(drain(&mut stream), (vec![FREE], false));
 }
 
 #[test]
-fn a_node_whose_permissions_forbid_notifications_still_releases() {
+fn release_succeeds_when_notifications_are_forbidden() {
     let fixture = fixture();
     let mut stream = fixture.subscribe();
     fixture.node.forbid_notifications();
-    assert_eq!(read(&mut stream), (vec![], true));
+    assert_eq!(drain(&mut stream), (vec![], true));
     let refused = fixture.try_subscribe().err().unwrap();
     assert_eq!(
         (refused.kind(), refused.delivery()),
@@ -180,7 +182,7 @@ fn a_node_whose_permissions_forbid_notifications_still_releases() {
     fixture.node.allow_notifications();
     let mut stream = fixture.subscribe();
     fixture.acquire_and_release();
-    assert_eq!(read(&mut stream), (vec![FREE], false));
+    assert_eq!(drain(&mut stream), (vec![FREE], false));
 }
 
 #[test]
@@ -191,7 +193,7 @@ fn disabling_notifications_ends_all_streams() {
     assert_eq!(fixture.node.subscription_count(&fixture.orders), 2);
     fixture.node.disable(Capability::Notifications);
     for mut stream in streams {
-        assert_eq!(read(&mut stream), (vec![], true));
+        assert_eq!(drain(&mut stream), (vec![], true));
     }
 }
 
@@ -206,33 +208,33 @@ fn notifications_can_be_dropped_duplicated_and_held_back() {
         assert_eq!(
             fixture.acquire_and_release(),
             Vote::granted(),
-            "the reply is not affected"
+            "the reply should be unaffected"
         );
-        assert_eq!(read(&mut stream), (vec![notification; expected], false));
+        assert_eq!(drain(&mut stream), (vec![notification; expected], false));
     }
     fixture.node.hold_notifications();
     fixture.acquire_and_release();
     fixture.notify().unwrap();
     fixture.node.hold_notifications();
-    assert_eq!(read(&mut stream), (vec![], false));
+    assert_eq!(drain(&mut stream), (vec![], false));
     fixture.node.deliver_notifications();
     let second = FREE;
-    assert_eq!(read(&mut stream), (vec![notification, second], false));
+    assert_eq!(drain(&mut stream), (vec![notification, second], false));
     fixture.acquire_and_release();
-    assert_eq!(read(&mut stream), (vec![notification], false));
+    assert_eq!(drain(&mut stream), (vec![notification], false));
     fixture.node.hold_notifications();
     fixture.acquire_and_release();
     fixture.node.close_subscriptions();
     fixture.node.deliver_notifications();
     assert_eq!(
-        read(&mut stream),
+        drain(&mut stream),
         (vec![], true),
-        "lost with the connection"
+        "held notifications should be lost on disconnect"
     );
 }
 
 #[test]
-fn a_repeated_request_subscribes_once_and_not_after_the_subscriber_has_gone() {
+fn subscribe_is_idempotent_and_ignores_dropped_subscriber() {
     let fixture = fixture();
     let sink: Arc<dyn NotificationSink> = Arc::new(NotificationBuffer::default());
     let handle = SinkHandle::new(&sink);
@@ -249,7 +251,7 @@ fn a_repeated_request_subscribes_once_and_not_after_the_subscriber_has_gone() {
     assert_eq!(subscribe(), 0);
 }
 
-/// A waker that calls the node. It deadlocks if it is woken while the node's mutex is held.
+/// A waker that calls back into the node, and deadlocks if woken while the node's mutex is held.
 struct ReentrantWaker(MemoryNode, Resource);
 
 impl std::task::Wake for ReentrantWaker {
@@ -260,7 +262,7 @@ impl std::task::Wake for ReentrantWaker {
 }
 
 #[test]
-fn a_woken_subscriber_can_use_the_node() {
+fn reentrant_waker_does_not_deadlock() {
     let fixture = fixture();
     let waker = Arc::new(ReentrantWaker(fixture.node.clone(), fixture.orders.clone())).into();
     let mut context = std::task::Context::from_waker(&waker);
@@ -280,7 +282,7 @@ fn a_woken_subscriber_can_use_the_node() {
             assert!(stream.poll_next_unpin(&mut context).is_pending());
         }
         fixture.acquire_and_release();
-        drop(read(&mut stream));
+        drop(drain(&mut stream));
         let _ = stream.poll_next_unpin(&mut context);
         control(&fixture.node);
     }

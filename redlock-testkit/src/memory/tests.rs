@@ -1,3 +1,6 @@
+//! Verifies how `MemoryNode` models crashes, hangs, clock changes and quarantine, on simulated
+//! time.
+
 use std::{pin::pin, time::Duration};
 
 use futures::FutureExt;
@@ -36,21 +39,23 @@ fn ttl(millis: u32) -> Ttl {
     Ttl::new(millis * MS).unwrap()
 }
 
-/// The result of a call that does not wait.
-fn now<T>(call: impl Future<Output = T>) -> T {
-    call.now_or_never().expect("the node responds immediately")
+/// Returns the result of a call that must complete immediately.
+fn assert_ready<T>(call: impl Future<Output = T>) -> T {
+    call.now_or_never()
+        .expect("node should respond immediately")
 }
 
 impl MemoryNodeTest {
     fn acquire(&self, name: &str) -> Result<Vote, NodeError> {
-        now(self.node.acquire(&self.resource, &token(name), ttl(100)))
+        assert_ready(self.node.acquire(&self.resource, &token(name), ttl(100)))
     }
 
     fn acquire_fenced(&self, name: &str) -> Result<Vote, NodeError> {
         let fence = Fence::default();
-        now(self
-            .node
-            .acquire_fenced(&self.resource, &token(name), ttl(100), fence))
+        assert_ready(
+            self.node
+                .acquire_fenced(&self.resource, &token(name), ttl(100), fence),
+        )
     }
 
     fn assert_granted(&self, name: &str) {
@@ -59,7 +64,7 @@ impl MemoryNodeTest {
 }
 
 #[test]
-fn a_crashed_node_is_unreachable_and_restarts_with_its_data() {
+fn crashed_node_is_unreachable_and_restarts_with_its_data() {
     let fixture = fixture();
     fixture.assert_granted("t");
     let before = fixture.node.info().server_id();
@@ -87,7 +92,7 @@ fn node_restarts_empty_after_data_loss() {
 }
 
 #[test]
-fn a_hung_node_executes_requests_later_although_their_callers_have_gone() {
+fn hung_node_executes_cancelled_requests_on_resume() {
     let fixture = fixture();
     fixture.node.hang();
     let token = token("t");
@@ -105,7 +110,7 @@ fn a_hung_node_executes_requests_later_although_their_callers_have_gone() {
 }
 
 #[test]
-fn a_call_to_a_hung_node_returns_when_the_node_resumes() {
+fn call_to_hung_node_completes_on_resume() {
     let fixture = fixture();
     fixture.node.hang();
     let call = fixture.node.inspect(&fixture.resource);
@@ -118,14 +123,14 @@ fn a_call_to_a_hung_node_returns_when_the_node_resumes() {
 }
 
 #[test]
-fn a_crash_ends_waiting_calls_and_loses_their_requests() {
+fn crash_fails_pending_calls_and_drops_their_requests() {
     let fixture = fixture();
     fixture.node.hang();
     let token = token("t");
     let mut call = pin!(fixture.node.acquire(&fixture.resource, &token, ttl(100)));
     assert!(call.as_mut().now_or_never().is_none());
     fixture.node.crash();
-    let error = now(call).unwrap_err();
+    let error = assert_ready(call).unwrap_err();
     assert_eq!(
         (error.kind(), error.delivery()),
         (FailureKind::Closed, Delivery::Unknown)
@@ -156,7 +161,7 @@ fn calls_are_counted_until_they_are_reset() {
     let fixture = fixture();
     fixture.assert_granted("t");
     fixture.assert_granted("t");
-    now(fixture.node.release(&fixture.resource, &token("t"))).unwrap();
+    assert_ready(fixture.node.release(&fixture.resource, &token("t"))).unwrap();
     let calls = fixture.node.calls();
     assert_eq!((calls.acquire, calls.release, calls.total()), (2, 1, 3));
     fixture.node.reset_calls();
@@ -164,7 +169,7 @@ fn calls_are_counted_until_they_are_reset() {
 }
 
 #[test]
-fn an_evicted_key_is_gone() {
+fn eviction_frees_lock() {
     let fixture = fixture();
     fixture.assert_granted("t");
     fixture.node.evict(&fixture.resource);
@@ -172,7 +177,7 @@ fn an_evicted_key_is_gone() {
 }
 
 #[test]
-fn a_fence_counter_outlives_its_key_and_crashes_but_not_the_loss_of_all_data() {
+fn fence_counter_survives_eviction_and_crash_but_not_data_loss() {
     let fixture = fixture();
     let node = &fixture.node;
     let resource = &fixture.resource;
@@ -184,7 +189,7 @@ fn a_fence_counter_outlives_its_key_and_crashes_but_not_the_loss_of_all_data() {
     let first = fence();
     assert!(
         first > Fence::new(1_700_000_000_000_000),
-        "microseconds since 1970"
+        "fence should start from the Unix time in microseconds"
     );
     node.evict(resource);
     assert_eq!(node.counter(resource), Some(first));
@@ -199,9 +204,9 @@ fn a_fence_counter_outlives_its_key_and_crashes_but_not_the_loss_of_all_data() {
     assert_eq!(
         fence(),
         Fence::new(first.get() + 200_000),
-        "from the clock again"
+        "counter should restart from the clock"
     );
-    let raised = now(node.raise_fence(resource, &token("t"), Fence::default()));
+    let raised = assert_ready(node.raise_fence(resource, &token("t"), Fence::default()));
     assert_eq!(raised.unwrap(), Vote::granted().with_fence(fence()));
     assert_eq!(node.calls().raise_fence, 1);
     node.clear_counter(resource);
@@ -210,11 +215,11 @@ fn a_fence_counter_outlives_its_key_and_crashes_but_not_the_loss_of_all_data() {
     node.evict(resource);
     fence();
     fixture.sim.advance(200 * MS);
-    assert_eq!(node.counter(resource), None, "key and counter have expired");
+    assert_eq!(node.counter(resource), None, "counter should have expired");
 }
 
 #[test]
-fn requests_of_a_disabled_feature_are_rejected() {
+fn disabled_capability_rejects_requests() {
     let MemoryNodeTest { node, resource, .. } = fixture();
     let token = token("t");
     let ttl = ttl(100);
@@ -222,16 +227,18 @@ fn requests_of_a_disabled_feature_are_rejected() {
     let both = ResourceSet::new([resource.clone(), Resource::new("s").unwrap()]).unwrap();
     let is_unsupported = |capability| {
         let errors = match capability {
-            Capability::MultiLock => vec![now(node.acquire(&both, &token, ttl)).err()],
+            Capability::MultiLock => vec![assert_ready(node.acquire(&both, &token, ttl)).err()],
             Capability::Fencing => vec![
-                now(node.acquire_fenced(&resource, &token, ttl, fence)).err(),
-                now(node.raise_fence(&resource, &token, fence)).err(),
+                assert_ready(node.acquire_fenced(&resource, &token, ttl, fence)).err(),
+                assert_ready(node.raise_fence(&resource, &token, fence)).err(),
             ],
-            Capability::Notifications => vec![now(node.subscribe_to(&resource, None)).err()],
+            Capability::Notifications => {
+                vec![assert_ready(node.subscribe_to(&resource, None)).err()]
+            }
             Capability::Admin => {
                 vec![
-                    now(node.list("", None)).err(),
-                    now(node.reset(&resource)).err(),
+                    assert_ready(node.list("", None)).err(),
+                    assert_ready(node.reset(&resource)).err(),
                 ]
             }
             other => panic!("{other:?}"),
@@ -260,7 +267,7 @@ fn requests_of_a_disabled_feature_are_rejected() {
         );
     }
     assert_eq!(
-        now(node.acquire(&resource, &token, ttl)).unwrap(),
+        assert_ready(node.acquire(&resource, &token, ttl)).unwrap(),
         Vote::granted()
     );
 }
@@ -310,17 +317,17 @@ fn locks_can_be_extended_and_released_in_quarantine() {
     let node = &fixture.node;
     let token = token("t");
     assert_eq!(
-        now(node.extend(&fixture.resource, &token, max_ttl)).unwrap(),
+        assert_ready(node.extend(&fixture.resource, &token, max_ttl)).unwrap(),
         Vote::granted()
     );
     assert_eq!(
-        now(node.release(&fixture.resource, &token)).unwrap(),
+        assert_ready(node.release(&fixture.resource, &token)).unwrap(),
         Vote::granted()
     );
 }
 
 #[test]
-fn a_ttl_longer_than_the_quarantine_is_rejected_also_before_a_restart() {
+fn ttl_above_quarantine_max_is_rejected_even_before_restart() {
     let fixture = fixture();
     let max_ttl = ttl(50);
     fixture.assert_granted("t");
@@ -333,16 +340,16 @@ fn a_ttl_longer_than_the_quarantine_is_rejected_also_before_a_restart() {
     );
     let node = &fixture.node;
     let token = token("t");
-    let error = now(node.extend(&fixture.resource, &token, ttl(51))).unwrap_err();
+    let error = assert_ready(node.extend(&fixture.resource, &token, ttl(51))).unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured);
     assert_eq!(
-        now(node.extend(&fixture.resource, &token, max_ttl)).unwrap(),
+        assert_ready(node.extend(&fixture.resource, &token, max_ttl)).unwrap(),
         Vote::granted()
     );
 }
 
 #[test]
-fn every_node_has_its_own_id_and_clones_share_it() {
+fn server_id_is_unique_per_node_and_shared_by_clones() {
     let a = fixture().node;
     let b = fixture().node;
     assert_ne!(a.info().server_id(), b.info().server_id());

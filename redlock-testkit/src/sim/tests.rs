@@ -1,3 +1,5 @@
+//! Verifies the simulator's deterministic scheduling, virtual time and per-client clocks.
+
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
@@ -33,14 +35,14 @@ fn task_order(seed: u64) -> (Vec<u32>, u64) {
 }
 
 #[test]
-fn the_seed_determines_the_order_of_tasks() {
+fn seed_determines_task_order() {
     assert_eq!(task_order(1), task_order(1));
     let orders: std::collections::BTreeSet<_> = (0..20).map(task_order).collect();
     assert_eq!(orders.len(), 20);
 }
 
 #[test]
-fn the_clock_jumps_to_the_next_timer() {
+fn clock_jumps_to_the_next_timer() {
     let sim = SimRuntime::new(0);
     let start = sim.now();
     let long = sim.sleep(3600 * 1000 * MS);
@@ -58,7 +60,7 @@ fn the_clock_jumps_to_the_next_timer() {
 }
 
 #[test]
-fn advance_runs_exactly_the_events_until_its_end() {
+fn advance_runs_only_events_that_are_due() {
     let sim = SimRuntime::new(0);
     let fired: Arc<AtomicU32> = Arc::default();
     let start = sim.now();
@@ -74,7 +76,7 @@ fn advance_runs_exactly_the_events_until_its_end() {
 }
 
 #[test]
-fn a_frozen_client_pauses_while_others_continue() {
+fn frozen_client_pauses_while_others_continue() {
     let sim = SimRuntime::new(0);
     let frozen = sim.client();
     let other = sim.client();
@@ -140,7 +142,7 @@ fn no_timer_fires_on_a_stopped_clock() {
         })
         .unwrap();
     let watched = sim.clone();
-    sim.after_each_step(move || assert!(watched.steps() < 10, "the task is polled in a loop"));
+    sim.after_each_step(move || assert!(watched.steps() < 10, "task is busy-looping"));
     sim.run_until_idle();
     assert_eq!(woken.load(Ordering::Relaxed), 0);
     sim.shutdown();
@@ -175,7 +177,7 @@ fn invalid_clock_rates_panic() {
 }
 
 #[test]
-fn a_jump_of_the_clock_does_not_change_timers() {
+fn clock_jump_does_not_affect_timers() {
     let sim = SimRuntime::new(0);
     let client = sim.client();
     let start = sim.now();
@@ -209,7 +211,10 @@ fn hooks_run_after_each_step_and_cause_no_stalls() {
     sim.block_on(async {
         let before = sim.now();
         let _ = client.now();
-        assert!(sim.now() > before, "the client has stalled");
+        assert!(
+            sim.now() > before,
+            "reading the client's clock should stall"
+        );
         sim.sleep(MS).await;
     });
     assert_eq!(u64::from(calls.load(Ordering::Relaxed)), sim.steps());
@@ -229,12 +234,12 @@ fn steps_take_the_configured_time() {
 
 #[test]
 #[should_panic(expected = "deadlock: all tasks are blocked and no timers are pending")]
-fn waiting_without_a_timer_panics() {
+fn deadlock_panics() {
     SimRuntime::new(0).block_on(std::future::pending::<()>());
 }
 
 #[test]
-fn a_timer_in_the_distant_future_never_fires() {
+fn far_future_timer_never_fires() {
     let sim = SimRuntime::new(0);
     let shared = sim.to_runtime();
     sim.spawn(shared.sleep_until(Moment::from_duration(Duration::MAX)))
@@ -245,7 +250,7 @@ fn a_timer_in_the_distant_future_never_fires() {
 }
 
 #[test]
-fn a_shutdown_drops_all_tasks_and_rejects_new_ones() {
+fn shutdown_drops_all_tasks_and_rejects_new_ones() {
     let sim = SimRuntime::new(0);
     let value = Arc::new(());
     let owned = Arc::clone(&value);
@@ -290,7 +295,7 @@ fn fencing_works_over_the_simulated_network() {
     for _ in 0..2 {
         let guard = sim.block_on(lock.try_acquire()).unwrap().unwrap();
         fences.push(guard.fence());
-        // After this delay, the last node has responded too.
+        // Give the last node time to respond.
         sim.block_on(sim.sleep(1000 * MS));
         sim.block_on(guard.release());
         let raised: u64 = cluster
@@ -298,7 +303,10 @@ fn fencing_works_over_the_simulated_network() {
             .iter()
             .map(|node| node.calls().raise_fence)
             .sum();
-        assert!(raised > 0, "the nodes read their clocks at different times");
+        assert!(
+            raised > 0,
+            "clock-seeded counters should differ and need raising"
+        );
         cluster.nodes().iter().for_each(MemoryNode::reset_calls);
     }
     assert!(fences[1] > fences[0]);
@@ -313,7 +321,7 @@ fn fencing_works_over_the_simulated_network() {
 }
 
 #[test]
-fn a_task_of_a_frozen_client_does_not_make_advance_run_for_longer() {
+fn advance_does_not_overshoot_for_frozen_client() {
     let sim = SimRuntime::new(1);
     let frozen = sim.client();
     frozen.freeze(1000 * MS);

@@ -1,4 +1,5 @@
-//! `get_or_compute`, with computations that block, use other locks, or panic.
+//! Blocking `get_or_compute` on in-memory nodes, including computations that block, take other
+//! locks or panic.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -16,7 +17,7 @@ use redlocks::blocking::Redlock;
 
 const MS: Duration = Duration::from_millis(1);
 const LONG: Duration = Duration::from_secs(60);
-/// The resource that is locked while the cache key `k` is computed.
+/// The resource that's locked while cache key `k` is being computed.
 const RESOURCE: &str = "k#redlocks:compute";
 
 fn setup() -> (Vec<MemoryNode>, Redlock, MemoryCache) {
@@ -37,7 +38,7 @@ fn count_keys(nodes: &[MemoryNode]) -> usize {
 }
 
 #[test]
-fn a_computed_value_is_cached() {
+fn computed_value_is_cached() {
     let (nodes, redlock, cache) = setup();
     let first = redlock.get_or_compute(&cache, "k", LONG).run(|| {
         assert_eq!(count_keys(&nodes), 3, "the lock must be held");
@@ -50,15 +51,15 @@ fn a_computed_value_is_cached() {
     let calls = count_calls();
     let next = redlock
         .get_or_compute(&cache, "k", LONG)
-        .run(|| -> Result<String, ()> { panic!("the value is cached") })
+        .run(|| -> Result<String, ()> { panic!("recomputed a cached value") })
         .unwrap();
     assert_eq!(next, "computed");
-    assert_eq!(count_calls(), calls, "a cached value needs no lock");
+    assert_eq!(count_calls(), calls, "a cache hit must not take the lock");
     assert_eq!(count_keys(&nodes), 0);
 }
 
 #[test]
-fn after_a_failure_the_next_caller_computes() {
+fn next_caller_computes_after_failure() {
     let (nodes, redlock, cache) = setup();
     let failed = redlock
         .get_or_compute(&cache, "k", LONG)
@@ -77,7 +78,7 @@ fn after_a_failure_the_next_caller_computes() {
 }
 
 #[test]
-fn only_one_of_several_threads_computes() {
+fn concurrent_threads_compute_once() {
     let (nodes, redlock, cache) = setup();
     let computed = AtomicUsize::new(0);
     let barrier = Barrier::new(8);
@@ -103,7 +104,7 @@ fn only_one_of_several_threads_computes() {
 }
 
 #[test]
-fn a_computation_can_block_and_use_locks() {
+fn computation_can_block_and_use_locks() {
     let (nodes, redlock, cache) = setup();
     let result = redlock.get_or_compute(&cache, "k", LONG).run(|| {
         assert!(tokio::runtime::Handle::try_current().is_err());
@@ -111,17 +112,17 @@ fn a_computation_can_block_and_use_locks() {
         let inner = redlock
             .get_or_compute(&cache, "inner", LONG)
             .run(|| Ok("inner".to_owned()))?;
-        let part = redlock
+        let is_valid = redlock
             .lock("source")
             .map_err(ComputeError::Lock)?
             .is_valid();
-        Ok::<_, ComputeError<()>>(format!("{inner} {part}"))
+        Ok::<_, ComputeError<()>>(format!("{inner} {is_valid}"))
     });
     assert_eq!(result.unwrap(), "inner true");
 }
 
 #[test]
-fn the_lock_is_renewed_during_the_computation() {
+fn lock_is_renewed_during_computation() {
     let (nodes, redlock, cache) = setup();
     let request = redlock.get_or_compute(&cache, "k", LONG);
     let request =
@@ -130,7 +131,7 @@ fn the_lock_is_renewed_during_the_computation() {
         assert_eq!(redlock.inspect(RESOURCE).unwrap().owner(), Some("slow"));
         let start = Instant::now();
         while nodes.iter().any(|node| node.calls().extend < 3) {
-            assert!(start.elapsed() < LONG, "the lock is not renewed");
+            assert!(start.elapsed() < LONG, "timed out waiting for renewals");
             thread::sleep(MS);
         }
         assert_eq!(count_keys(&nodes), 3);
@@ -140,7 +141,7 @@ fn the_lock_is_renewed_during_the_computation() {
 }
 
 #[test]
-fn a_value_is_not_stored_after_the_lock_was_lost() {
+fn value_is_not_cached_after_lock_loss() {
     let (_, redlock, cache) = setup();
     let request = redlock.get_or_compute(&cache, "k", LONG);
     let request = request.configure_lock(|lock| lock.ttl(300 * MS).renewal(Renewal::off()));
@@ -153,11 +154,11 @@ fn a_value_is_not_stored_after_the_lock_was_lost() {
 }
 
 #[test]
-fn a_panic_in_the_computation_releases_the_lock() {
+fn panic_in_computation_releases_lock() {
     let (nodes, redlock, cache) = setup();
     let request = redlock.get_or_compute(&cache, "k", LONG);
     let run = AssertUnwindSafe(|| {
-        request.run(|| -> Result<String, ()> { panic!("the computation fails") })
+        request.run(|| -> Result<String, ()> { panic!("deliberate panic in the computation") })
     });
     catch_unwind(run).unwrap_err();
     assert!(redlock.flush(LONG).unwrap());
@@ -165,7 +166,7 @@ fn a_panic_in_the_computation_releases_the_lock() {
 }
 
 #[test]
-fn nothing_is_computed_if_the_lock_or_the_cache_fails() {
+fn lock_or_cache_error_skips_computation() {
     let (nodes, redlock, cache) = setup();
     let request = || redlock.get_or_compute(&cache, "k", LONG);
     let compute = || -> Result<String, ()> { panic!("computed without the lock") };
@@ -195,17 +196,17 @@ fn nothing_is_computed_if_the_lock_or_the_cache_fails() {
 
     let before = count_keys(&nodes);
     let reads = cache.reads();
-    let refused = tokio::runtime::Builder::new_current_thread()
+    let error = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap()
         .block_on(async { request().run(compute).unwrap_err() });
     assert!(
-        matches!(refused, ComputeError::Lock(Error::CannotBlock(_))),
-        "{refused:?}"
+        matches!(error, ComputeError::Lock(Error::CannotBlock(_))),
+        "{error:?}"
     );
     assert_eq!(
         (count_keys(&nodes), cache.reads()),
         (before, reads),
-        "no node and no cache was called"
+        "the nodes and the cache must be untouched"
     );
 }

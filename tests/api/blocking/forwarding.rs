@@ -1,5 +1,5 @@
-//! Blocking methods pass their arguments to the async API, and return its results. The tests in
-//! `lock` and `recipes` check the behaviour of that API.
+//! Verifies, on in-memory nodes, that blocking methods forward their arguments to the async API and
+//! return its results. The async API itself is covered by the `lock` and `recipes` modules.
 
 use std::{thread, time::Duration};
 
@@ -11,7 +11,7 @@ use redlocks::{
 use super::support::{LONG, MS, Nodes, SECOND};
 
 #[test]
-fn a_lock_can_be_acquired_extended_and_released() {
+fn lock_can_be_acquired_extended_and_released() {
     let nodes = Nodes::new();
     let lock = nodes.redlock().lock_options("r").ttl(LONG);
     let guard = lock.acquire().unwrap();
@@ -30,7 +30,7 @@ fn a_lock_can_be_acquired_extended_and_released() {
 }
 
 #[test]
-fn a_timeout_limits_the_wait() {
+fn acquire_respects_timeout() {
     let redlock = Nodes::new().redlock();
     let lock = redlock.lock_options("r").ttl(LONG);
     let guard = lock.acquire().unwrap();
@@ -57,7 +57,7 @@ fn a_timeout_limits_the_wait() {
 }
 
 #[test]
-fn an_outage_is_reported_as_unavailable() {
+fn no_quorum_is_reported_as_unavailable() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let retry = Retry::fixed(MS).attempts(2).unwrap();
@@ -103,7 +103,7 @@ fn invalid_settings_are_rejected_before_any_request() {
 }
 
 #[test]
-fn the_caller_can_set_the_token() {
+fn try_acquire_with_token_uses_given_token() {
     let redlock = Nodes::new().redlock();
     let token = Token::from_bytes(*b"0123456789abcdef-order-42").unwrap();
     let lock = redlock.lock_options("r").ttl(LONG);
@@ -115,7 +115,7 @@ fn the_caller_can_set_the_token() {
 }
 
 #[test]
-fn a_lease_can_be_extended_adopted_and_released() {
+fn lease_can_be_extended_adopted_and_released() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let guard = redlock.lock_options("r").ttl(LONG).acquire().unwrap();
@@ -127,7 +127,7 @@ fn a_lease_can_be_extended_adopted_and_released() {
 }
 
 #[test]
-fn a_lock_on_several_resources_can_be_reentrant() {
+fn multi_lock_can_be_reentrant() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let lock = redlock.lock_all_options(["a", "b"]).ttl(LONG).owner("me");
@@ -159,7 +159,7 @@ fn a_lock_on_several_resources_can_be_reentrant() {
 }
 
 #[test]
-fn a_lost_lock_cannot_be_entered_again() {
+fn lost_lock_cannot_be_reentered() {
     let redlock = Nodes::new().redlock();
     let owner = redlock
         .lock_options("r")
@@ -230,7 +230,7 @@ fn invalid_names_are_rejected() {
 }
 
 #[test]
-fn a_handle_leads_until_it_resigns_or_is_dropped() {
+fn leadership_lasts_until_resign_or_drop() {
     let nodes = Nodes::new();
     let spawn = |owner: &str| {
         let election = nodes.redlock().leader("l").progress_timeout(LONG);
@@ -254,7 +254,7 @@ fn a_handle_leads_until_it_resigns_or_is_dropped() {
 }
 
 #[test]
-fn a_handle_leads_again_after_it_has_stepped_down() {
+fn leader_is_reelected_after_step_down() {
     let nodes = Nodes::new();
     let election = nodes.redlock().leader("l");
     let leadership = election

@@ -1,4 +1,5 @@
-//! The iterators of `list` and `reset_all`: pages, failing nodes and early drops.
+//! The blocking `list` and `reset_all` iterators on in-memory nodes: pagination, node failures and
+//! dropping an iterator early.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -7,7 +8,7 @@ use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind, SimRuntime};
 use redlocks::blocking::{ListingError, Redlock};
 
 const LONG: Duration = Duration::from_secs(60);
-const PER_NODE: usize = 40;
+const LOCKS_PER_NODE: usize = 40;
 const DOWN: Fault = Fault::Fail {
     kind: FailureKind::Unreachable,
     delivery: Delivery::NotSent,
@@ -16,11 +17,11 @@ const DOWN: Fault = Fault::Fail {
 struct Setup {
     nodes: Vec<Arc<FaultyNode<MemoryNode>>>,
     redlock: Redlock,
-    /// The clock that times delayed requests. It only moves when a test advances it.
+    /// The clock for delayed requests. It only moves when a test advances it.
     delays: SimRuntime,
 }
 
-/// Three nodes with enough locks for several pages.
+/// Creates three nodes with enough locks to fill several pages.
 fn setup() -> Setup {
     let runtime: Arc<dyn Runtime> = Arc::new(TokioRuntime::new());
     let delays = SimRuntime::new(1);
@@ -33,11 +34,8 @@ fn setup() -> Setup {
         .ttl(LONG)
         .node_timeout(LONG / 4);
     let redlock = Redlock::new(builder.nodes(nodes.clone())).unwrap();
-    for number in 0..PER_NODE {
-        let _ = redlock
-            .lock(format!("order:{number}"))
-            .unwrap()
-            .into_lease();
+    for index in 0..LOCKS_PER_NODE {
+        let _ = redlock.lock(format!("order:{index}")).unwrap().into_lease();
     }
     assert!(redlock.flush(LONG).unwrap());
     Setup {
@@ -48,7 +46,7 @@ fn setup() -> Setup {
 }
 
 impl Setup {
-    /// How many pages were requested.
+    /// Returns the number of pages requested so far.
     fn pages(&self) -> u64 {
         self.nodes
             .iter()
@@ -74,7 +72,7 @@ fn on_tokio<T>(body: impl FnOnce() -> T) -> T {
 fn count_on(label: &str, listed: &[ListedLock]) -> usize {
     let resources = listed
         .iter()
-        .filter(|one| one.label() == label)
+        .filter(|lock| lock.label() == label)
         .map(ListedLock::resource);
     resources.collect::<BTreeSet<_>>().len()
 }
@@ -84,7 +82,7 @@ struct Counts {
     a: usize,
     b: usize,
     c: usize,
-    errors_of_b: usize,
+    b_errors: usize,
 }
 
 fn count(listing: impl Iterator<Item = Result<ListedLock, ListingError>>) -> Counts {
@@ -101,43 +99,42 @@ fn count(listing: impl Iterator<Item = Result<ListedLock, ListingError>>) -> Cou
         a,
         b,
         c,
-        errors_of_b: errors.len(),
+        b_errors: errors.len(),
     }
 }
 
 #[test]
-fn pages_are_requested_when_they_are_needed() {
+fn pages_are_fetched_lazily() {
     let setup = setup();
     let mut listing = setup.redlock.list("order:").unwrap();
     assert_eq!(setup.pages(), 0);
     for _ in 0..6 {
         listing.next().unwrap().unwrap();
     }
-    // At most two pages per node: the first, and the second if the first was used up.
+    // Each node has served its first page and, if that was exhausted, at most one more.
     assert!(setup.pages() <= 6, "{} pages", setup.pages());
     let rest = listing.by_ref().count();
-    assert_eq!(rest, 3 * PER_NODE - 6);
+    assert_eq!(rest, 3 * LOCKS_PER_NODE - 6);
     assert!(listing.next().is_none() && listing.next().is_none());
 }
 
 #[test]
-fn a_listing_continues_after_the_error_of_a_node() {
+fn listing_continues_after_node_error() {
     let setup = setup();
     setup.nodes[1].script(RequestKind::List, [DOWN]);
     let counts = count(setup.redlock.list("order:").unwrap());
     assert_eq!(
-        (counts.a, counts.b, counts.c, counts.errors_of_b),
-        (PER_NODE, 0, PER_NODE, 1)
+        (counts.a, counts.b, counts.c, counts.b_errors),
+        (LOCKS_PER_NODE, 0, LOCKS_PER_NODE, 1)
     );
 }
 
-/// The number of errors depends on which node answers first, so the test tries both orders. A
-/// failing node causes one error per lock that it listed, plus one if another node listed a lock
-/// first.
+/// The error count depends on which node responds first, so both orders are tested. A failing node
+/// yields one error for each lock it listed, plus one if another node listed a lock first.
 #[test]
-fn a_reset_reports_each_lock_that_a_node_lists_and_does_not_delete() {
+fn reset_all_reports_each_failed_deletion() {
     let [others, failing] = [&[0, 2][..], &[1]];
-    for (delayed, errors) in [(others, PER_NODE), (failing, PER_NODE + 1)] {
+    for (delayed, errors) in [(others, LOCKS_PER_NODE), (failing, LOCKS_PER_NODE + 1)] {
         let setup = setup();
         let fault = |kind| {
             if kind == RequestKind::Release {
@@ -156,24 +153,24 @@ fn a_reset_reports_each_lock_that_a_node_lists_and_does_not_delete() {
         let counts = count([first].into_iter().chain(reset));
         assert_eq!(
             (counts.a, counts.b, counts.c),
-            (PER_NODE, 0, PER_NODE),
+            (LOCKS_PER_NODE, 0, LOCKS_PER_NODE),
             "{delayed:?}"
         );
         // Once a node has failed, it is only asked to delete the locks that it listed itself.
-        assert_eq!(counts.errors_of_b, errors, "{delayed:?}");
-        assert_eq!(setup.keys(), PER_NODE);
+        assert_eq!(counts.b_errors, errors, "{delayed:?}");
+        assert_eq!(setup.keys(), LOCKS_PER_NODE);
     }
 }
 
 #[test]
-fn dropping_a_reset_keeps_the_remaining_locks() {
+fn dropping_reset_all_keeps_remaining_locks() {
     let setup = setup();
     let mut reset = setup.redlock.reset_all("order:").unwrap();
-    assert_eq!(setup.keys(), 3 * PER_NODE);
+    assert_eq!(setup.keys(), 3 * LOCKS_PER_NODE);
     reset.next().unwrap().unwrap();
     drop(reset);
     assert!(
-        (1..3 * PER_NODE).contains(&setup.keys()),
+        (1..3 * LOCKS_PER_NODE).contains(&setup.keys()),
         "{} keys",
         setup.keys()
     );
@@ -190,20 +187,21 @@ fn dropping_a_reset_keeps_the_remaining_locks() {
 }
 
 #[test]
-fn a_listing_ends_with_an_error_inside_an_async_runtime() {
+fn listing_fails_inside_async_runtime() {
     let setup = setup();
     let Setup { redlock, .. } = &setup;
     let mut listing = redlock.list("order:").unwrap();
     listing.next().unwrap().unwrap();
     let pages = setup.pages();
     on_tokio(|| {
-        let refused = |error: Error| assert!(matches!(error, Error::CannotBlock(_)), "{error}");
-        refused(redlock.inspect("r").unwrap_err());
-        refused(redlock.is_locked("r").unwrap_err());
-        refused(redlock.reset("r").unwrap_err());
-        refused(redlock.list("").unwrap_err());
-        refused(redlock.reset_all("order:").unwrap_err());
-        // The iterator ends after the error, so that a loop that ignores errors ends, too.
+        let assert_cannot_block =
+            |error: Error| assert!(matches!(error, Error::CannotBlock(_)), "{error}");
+        assert_cannot_block(redlock.inspect("r").unwrap_err());
+        assert_cannot_block(redlock.is_locked("r").unwrap_err());
+        assert_cannot_block(redlock.reset("r").unwrap_err());
+        assert_cannot_block(redlock.list("").unwrap_err());
+        assert_cannot_block(redlock.reset_all("order:").unwrap_err());
+        // The iterator must stop after the error, or a loop that ignores errors would spin forever.
         let rest: Vec<_> = listing.by_ref().collect();
         let [Err(error)] = &rest[..] else {
             panic!("{rest:?}")
@@ -220,16 +218,16 @@ fn a_listing_ends_with_an_error_inside_an_async_runtime() {
     assert!(listing.next().is_none());
     assert_eq!(
         (setup.pages(), setup.keys()),
-        (pages, 3 * PER_NODE),
-        "no request was sent"
+        (pages, 3 * LOCKS_PER_NODE),
+        "no request should have been sent"
     );
 }
 
 #[test]
-fn a_listing_outlives_its_redlock() {
+fn listing_outlives_its_redlock() {
     let Setup { redlock, .. } = setup();
     let listing = redlock.list("order:").unwrap();
     drop(redlock);
     let count = std::thread::spawn(|| listing.filter(Result::is_ok).count());
-    assert_eq!(count.join().unwrap(), 3 * PER_NODE);
+    assert_eq!(count.join().unwrap(), 3 * LOCKS_PER_NODE);
 }

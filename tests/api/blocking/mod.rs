@@ -1,7 +1,7 @@
-//! The blocking API.
+//! Tests for the blocking API, on in-memory nodes.
 //!
-//! These tests run in real time, because blocking threads cannot use a virtual clock. So TTLs are
-//! long, unless a test waits for an expiry.
+//! Blocking threads can't use a virtual clock, so these tests run in real time. They use long TTLs
+//! unless they're waiting for a lock to expire.
 
 mod compute;
 mod forwarding;

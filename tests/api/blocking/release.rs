@@ -1,4 +1,5 @@
-//! Releases by `run` and by dropping a guard, which the blocking API implements itself.
+//! Releasing a lock through `run` or by dropping its guard, on in-memory nodes. The blocking API
+//! has its own implementation of both.
 
 use std::thread;
 
@@ -17,7 +18,7 @@ fn run_releases_the_lock() {
     let second = lock
         .run(|guard| Ok::<_, Error>(guard.token().clone()))
         .unwrap();
-    assert_ne!(first, second, "each lock must have a new token");
+    assert_ne!(first, second, "each acquisition must use a fresh token");
     assert!(nodes.all().all(|node| node.calls().acquire == 2));
     assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("r"), 0);
@@ -54,12 +55,12 @@ fn run_returns_an_error_if_the_lock_expires() {
 }
 
 #[test]
-fn the_body_does_not_run_without_the_lock() {
+fn run_skips_body_on_timeout() {
     let redlock = Nodes::new().redlock();
     let guard = redlock.lock_options("r").ttl(LONG).acquire().unwrap();
     let lock = redlock.lock_options("r").timeout(20 * MS);
     let error = lock
-        .run(|_| -> Result<(), Error> { panic!("without the lock") })
+        .run(|_| -> Result<(), Error> { panic!("the body ran without the lock") })
         .unwrap_err();
     assert!(
         matches!(error, Error::TimedOut { .. }) && error.is_contended(),
@@ -69,7 +70,7 @@ fn the_body_does_not_run_without_the_lock() {
 }
 
 #[test]
-fn a_lock_without_renewal_expires() {
+fn lock_expires_without_renewal() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
     let lock = redlock
@@ -85,10 +86,10 @@ fn a_lock_without_renewal_expires() {
     assert_eq!(
         nodes.node(0).calls().extend,
         calls,
-        "an expired lock is not extended"
+        "an expired lock must not be extended"
     );
-    // Another client acquires the lock, perhaps before the old key has expired on the last node.
-    // Dropping the old guard must not remove any new key.
+    // Another client acquires the lock, possibly before the old key has expired on every node.
+    // Dropping the stale guard must not delete any of the new holder's keys.
     let next = redlock
         .lock_options("r")
         .ttl(LONG)

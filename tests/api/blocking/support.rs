@@ -1,4 +1,4 @@
-//! Nodes and times for the tests of the blocking API.
+//! In-memory nodes and durations shared by the blocking API tests.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use redlocks::{Redlock, RedlockBuilder, blocking};
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
-/// Longer than any call here takes, even on a slow machine.
+/// Longer than any call in these tests should take, even on a slow machine.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
-/// Three nodes in memory.
+/// Three in-memory nodes.
 pub(crate) struct Nodes(Vec<MemoryNode>);
 
 impl Nodes {
@@ -18,7 +18,7 @@ impl Nodes {
         Self(["a", "b", "c"].map(MemoryNode::named).into())
     }
 
-    /// A builder with a TTL of two seconds.
+    /// Returns a builder with a two-second TTL.
     pub(crate) fn builder(&self) -> RedlockBuilder {
         Redlock::builder().ttl(2 * SECOND).nodes(self.0.clone())
     }
@@ -31,9 +31,9 @@ impl Nodes {
         &self.0[index]
     }
 
-    /// Deletes the data of two nodes. Both are down at the same time. Otherwise a renewal in
-    /// between could restore the key.
-    pub(crate) fn lose_the_majority(&self) {
+    /// Wipes two of the three nodes. Both crash before either restarts, so that a renewal can't
+    /// restore the key in between.
+    pub(crate) fn wipe_majority(&self) {
         self.0[..2]
             .iter()
             .for_each(MemoryNode::crash_with_data_loss);
@@ -44,7 +44,7 @@ impl Nodes {
         self.0.iter()
     }
 
-    /// The number of keys of this resource.
+    /// Returns the number of nodes that have a key for `resource`.
     pub(crate) fn count_keys(&self, resource: &str) -> usize {
         let keys = self.0.iter().flat_map(MemoryNode::keys);
         keys.filter(|key| key.resource.as_str() == resource).count()

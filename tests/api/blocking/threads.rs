@@ -1,4 +1,5 @@
-//! The blocking API on several threads, inside async runtimes, and in threads that panic or end.
+//! The blocking API across threads, inside async runtimes, and when a thread panics or exits. Runs
+//! on in-memory nodes.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -30,7 +31,8 @@ fn on_tokio<T>(body: impl FnOnce() -> T) -> T {
         .block_on(async { body() })
 }
 
-/// Checks that a drop has waited for the release, or for the whole second that it may wait.
+/// Asserts that `drop_guard` blocks until the lock is released or the one-second drop timeout
+/// elapses.
 fn assert_drop_waits(nodes: &Nodes, drop_guard: impl FnOnce()) {
     let start = Instant::now();
     drop_guard();
@@ -40,7 +42,7 @@ fn assert_drop_waits(nodes: &Nodes, drop_guard: impl FnOnce()) {
         "{keys} keys are left"
     );
     while nodes.count_keys("r") > 0 {
-        assert!(start.elapsed() < LONG / 2, "the key is still there");
+        assert!(start.elapsed() < LONG / 2, "the lock was never released");
         thread::sleep(MS);
     }
 }
@@ -56,12 +58,12 @@ fn dropping_a_guard_waits_for_the_release() {
     }
     assert!(
         start.elapsed() < LONG / 2,
-        "the drops wait for their time limit"
+        "drops must return on release, not wait for their timeout"
     );
 }
 
 #[test]
-fn a_guard_can_be_dropped_on_another_thread_and_after_the_redlock() {
+fn guard_can_outlive_redlock_and_drop_on_another_thread() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);
     let guard = redlock.lock("r").unwrap();
@@ -72,7 +74,7 @@ fn a_guard_can_be_dropped_on_another_thread_and_after_the_redlock() {
 }
 
 #[test]
-fn while_held_reports_a_loss_before_and_during_the_body() {
+fn while_held_reports_loss_before_and_during_body() {
     let nodes = Nodes::new();
     let guard = blocking(&nodes)
         .lock_options("r")
@@ -80,16 +82,21 @@ fn while_held_reports_a_loss_before_and_during_the_body() {
         .acquire()
         .unwrap();
     assert_eq!(guard.while_held(|| 7).unwrap(), 7);
-    let lose = || {
+    let lose_lock = || {
         let _ = blocking(&nodes).reset("r").unwrap();
         guard.lost(2 * LONG).unwrap().unwrap()
     };
-    assert!(matches!(guard.while_held(lose), Err(Error::Lost { .. })));
-    guard.while_held(|| panic!("without the lock")).unwrap_err();
+    assert!(matches!(
+        guard.while_held(lose_lock),
+        Err(Error::Lost { .. })
+    ));
+    guard
+        .while_held(|| panic!("the body ran without the lock"))
+        .unwrap_err();
 }
 
 #[test]
-fn permits_have_the_settings_of_locked() {
+fn configure_lock_applies_to_semaphore_and_rw_lock() {
     let redlock = blocking(&Nodes::new());
     let permit = redlock
         .semaphore("s", 2)
@@ -106,11 +113,13 @@ fn permits_have_the_settings_of_locked() {
 }
 
 #[test]
-fn a_panic_releases_the_lock() {
+fn panic_releases_lock() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);
     let lock = redlock.lock_options("r");
-    let run = AssertUnwindSafe(|| lock.run(|_| -> Result<(), Error> { panic!("in the body") }));
+    let run = AssertUnwindSafe(|| {
+        lock.run(|_| -> Result<(), Error> { panic!("deliberate panic in the body") })
+    });
     catch_unwind(run).unwrap_err();
     assert!(redlock.flush(LONG).unwrap());
     assert_eq!(nodes.count_keys("r"), 0);
@@ -118,7 +127,7 @@ fn a_panic_releases_the_lock() {
     let nested = AssertUnwindSafe(|| {
         let _outer = owner.acquire().unwrap();
         let _inner = owner.acquire().unwrap();
-        panic!("in a nested lock")
+        panic!("deliberate panic with nested guards")
     });
     catch_unwind(nested).unwrap_err();
     assert!(redlock.flush(LONG).unwrap());
@@ -126,58 +135,61 @@ fn a_panic_releases_the_lock() {
 }
 
 #[test]
-fn blocking_calls_inside_an_async_runtime_return_an_error() {
+fn blocking_calls_fail_inside_async_runtime() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);
     let lock = redlock.lock_options("r");
-    let refused = |error: Error| {
+    let assert_cannot_block = |error: Error| {
         assert!(matches!(error, Error::CannotBlock(_)), "{error}");
         assert!(error.to_string().ends_with("use the async API instead"));
     };
     let mut guards: Vec<_> = (0..4)
-        .map(|number| redlock.lock(format!("{number}")).unwrap())
+        .map(|index| redlock.lock(format!("{index}")).unwrap())
         .collect();
     let calls = nodes.count_calls();
     on_tokio(|| {
-        refused(lock.try_acquire().unwrap_err());
-        refused(lock.acquire().unwrap_err());
-        refused(lock.clone().timeout(SECOND).acquire().unwrap_err());
-        refused(
-            lock.run(|_| -> Result<(), Error> { panic!("without the lock") })
+        assert_cannot_block(lock.try_acquire().unwrap_err());
+        assert_cannot_block(lock.acquire().unwrap_err());
+        assert_cannot_block(lock.clone().timeout(SECOND).acquire().unwrap_err());
+        assert_cannot_block(
+            lock.run(|_| -> Result<(), Error> { panic!("the body ran without the lock") })
                 .unwrap_err(),
         );
-        refused(lock.reentrant().acquire().unwrap_err());
-        refused(redlock.flush(SECOND).unwrap_err());
+        assert_cannot_block(lock.reentrant().acquire().unwrap_err());
+        assert_cannot_block(redlock.flush(SECOND).unwrap_err());
         let lease = guards[0].lease();
-        refused(redlock.adopt(&lease).unwrap_err());
-        refused(redlock.extend(&lease, SECOND).unwrap_err());
-        refused(redlock.release(&lease).unwrap_err());
-        refused(guards[0].extend(SECOND).unwrap_err());
-        refused(guards[0].lost(SECOND).unwrap_err());
-        refused(guards[0].loss_signal().lost(SECOND).unwrap_err());
-        assert_eq!(nodes.count_calls(), calls, "no request must be sent");
-        // Calls that do not wait are allowed.
+        assert_cannot_block(redlock.adopt(&lease).unwrap_err());
+        assert_cannot_block(redlock.extend(&lease, SECOND).unwrap_err());
+        assert_cannot_block(redlock.release(&lease).unwrap_err());
+        assert_cannot_block(guards[0].extend(SECOND).unwrap_err());
+        assert_cannot_block(guards[0].lost(SECOND).unwrap_err());
+        assert_cannot_block(guards[0].loss_signal().lost(SECOND).unwrap_err());
+        assert_eq!(
+            nodes.count_calls(),
+            calls,
+            "no request should have been sent"
+        );
+        // Non-blocking calls are still allowed.
         guards[0].check().unwrap();
         // These two locks are released in the background.
-        refused(guards.pop().unwrap().release().unwrap_err());
+        assert_cannot_block(guards.pop().unwrap().release().unwrap_err());
         drop(guards.pop());
     });
     assert!(redlock.flush(LONG).unwrap());
     assert_eq!(
-        [0, 1, 2, 3].map(|number| nodes.count_keys(&number.to_string())),
+        [0, 1, 2, 3].map(|index| nodes.count_keys(&index.to_string())),
         [3, 3, 0, 0]
     );
 }
 
-/// The background thread continues until the lock is released, although the drop does not wait for
-/// it.
+/// The drop doesn't block, but the background thread stays alive until the lock is released.
 #[test]
-fn the_last_handle_can_be_dropped_inside_an_async_runtime() {
-    for number in 0..100 {
+fn last_handle_can_be_dropped_inside_async_runtime() {
+    for index in 0..100 {
         let nodes = Nodes::new();
         let guard = blocking(&nodes).lock("r").unwrap();
         on_tokio(|| {
-            if number % 2 == 0 {
+            if index % 2 == 0 {
                 drop(guard)
             } else {
                 drop(guard.release())
@@ -185,14 +197,14 @@ fn the_last_handle_can_be_dropped_inside_an_async_runtime() {
         });
         let deadline = Instant::now() + LONG / 2;
         while nodes.count_keys("r") > 0 {
-            assert!(Instant::now() < deadline, "the key is still there");
+            assert!(Instant::now() < deadline, "the lock was never released");
             thread::sleep(MS);
         }
     }
 }
 
 #[test]
-fn a_redlock_can_be_created_and_dropped_inside_an_async_runtime() {
+fn redlock_can_be_created_and_dropped_inside_async_runtime() {
     let nodes = Nodes::new();
     let (first, second) = on_tokio(|| {
         let invalid = Redlock::new(nodes.builder().ttl(Duration::ZERO)).unwrap_err();
@@ -200,7 +212,7 @@ fn a_redlock_can_be_created_and_dropped_inside_an_async_runtime() {
         drop(blocking(&nodes));
         (blocking(&nodes), blocking(&nodes).lock_options("second"))
     });
-    // The redlock still works after the runtime that created it has shut down.
+    // A `Redlock` keeps working after the runtime it was created in has shut down.
     let guard = first
         .lock_options("r")
         .renewal(Renewal::every(50 * MS))
@@ -229,19 +241,19 @@ fn blocking_calls_work_on_other_executors() {
 }
 
 #[test]
-fn a_thread_can_wait_for_the_loss_while_another_one_works() {
+fn loss_signal_reports_quorum_loss_to_another_thread() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);
     let lock = redlock.lock_options("r").renewal(Renewal::every(20 * MS));
     let result = lock.run(|guard| {
         let signal = guard.loss_signal();
-        let watch = thread::spawn(move || signal.lost(LONG).unwrap());
-        nodes.lose_the_majority();
-        // Continues to work, and checks the lock from time to time.
+        let watcher = thread::spawn(move || signal.lost(LONG).unwrap());
+        nodes.wipe_majority();
+        // Simulate work that checks the lock periodically.
         while guard.check().is_ok() {
             thread::sleep(MS);
         }
-        assert_eq!(watch.join().unwrap(), Some(LossReason::QuorumLost));
+        assert_eq!(watcher.join().unwrap(), Some(LossReason::QuorumLost));
     });
     assert!(matches!(
         result,
@@ -253,10 +265,10 @@ fn a_thread_can_wait_for_the_loss_while_another_one_works() {
 }
 
 #[test]
-fn threads_exclude_each_other() {
+fn mutual_exclusion_holds_across_threads() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);
-    let inside = AtomicU32::new(0);
+    let holders = AtomicU32::new(0);
     let done = AtomicU32::new(0);
     thread::scope(|scope| {
         for _ in 0..8 {
@@ -265,9 +277,9 @@ fn threads_exclude_each_other() {
                 let lock = redlock.lock_options("r").retry(retry);
                 for _ in 0..10 {
                     let run = lock.run(|guard| {
-                        assert_eq!(inside.fetch_add(1, SeqCst), 0);
+                        assert_eq!(holders.fetch_add(1, SeqCst), 0);
                         guard.check().unwrap();
-                        assert_eq!(inside.fetch_sub(1, SeqCst), 1);
+                        assert_eq!(holders.fetch_sub(1, SeqCst), 1);
                         done.fetch_add(1, SeqCst);
                     });
                     run.unwrap();
@@ -280,7 +292,7 @@ fn threads_exclude_each_other() {
 }
 
 #[test]
-fn threads_of_one_reentrant_owner_share_the_lock() {
+fn threads_with_same_reentrant_owner_share_lock() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);
     let owner = redlock.lock_options("r").reentrant();
@@ -300,7 +312,7 @@ fn threads_of_one_reentrant_owner_share_the_lock() {
     assert_eq!(nodes.count_keys("r"), 0);
 }
 
-/// Three nodes. The last one answers releases after this delay.
+/// Creates three nodes, the last of which delays release requests by `delay`.
 fn with_one_slow_release(delay: Duration) -> (Nodes, Redlock) {
     let nodes = Nodes::new();
     let runtime: Arc<dyn Runtime> = Arc::new(TokioRuntime::new());
@@ -322,14 +334,20 @@ fn dropping_the_last_handle_waits_for_slow_nodes() {
     let start = Instant::now();
     drop(guard);
     let keys = nodes.count_keys("r");
-    // A busy machine can use up the 100 ms that slow nodes get.
-    let took = start.elapsed();
-    assert!(keys == 0 || took >= 100 * MS, "{keys} keys after {took:?}");
-    assert!(keys <= 1 || took >= SECOND, "{keys} keys after {took:?}");
+    // On a loaded machine, the 100 ms timeout for slow nodes may elapse first.
+    let elapsed = start.elapsed();
+    assert!(
+        keys == 0 || elapsed >= 100 * MS,
+        "{keys} keys after {elapsed:?}"
+    );
+    assert!(
+        keys <= 1 || elapsed >= SECOND,
+        "{keys} keys after {elapsed:?}"
+    );
 }
 
 #[test]
-fn dropping_a_guard_or_a_redlock_waits_for_a_limited_time() {
+fn drop_times_out_on_unresponsive_nodes() {
     let (nodes, redlock) = with_one_slow_release(LONG);
     nodes.node(0).hang();
     let start = Instant::now();
@@ -344,21 +362,21 @@ fn dropping_a_guard_or_a_redlock_waits_for_a_limited_time() {
 #[test]
 fn dropping_a_guard_inside_an_async_runtime_does_not_wait() {
     let nodes = Nodes::new();
-    let hold = |number| {
+    let hold = |index| {
         let builder = nodes.builder().ttl(LONG).node_timeout(LONG / 2);
         let redlock = Redlock::new(builder).unwrap();
-        let guard = redlock.lock(format!("r{number}")).unwrap();
-        let owner = redlock.lock_options(format!("nested{number}")).reentrant();
+        let guard = redlock.lock(format!("r{index}")).unwrap();
+        let owner = redlock.lock_options(format!("nested{index}")).reentrant();
         (guard, owner.acquire().unwrap())
     };
     let guards: Vec<_> = (0..20).map(hold).collect();
     nodes.all().for_each(MemoryNode::hang);
-    // Outside of a runtime, each drop would wait for one second.
-    let took = on_tokio(|| {
+    // Outside a runtime, each drop would block for one second.
+    let elapsed = on_tokio(|| {
         let start = Instant::now();
         drop(guards);
         start.elapsed()
     });
-    assert!(took < 10 * SECOND, "{took:?}");
+    assert!(elapsed < 10 * SECOND, "{elapsed:?}");
     nodes.all().for_each(MemoryNode::resume);
 }

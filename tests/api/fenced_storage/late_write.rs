@@ -1,5 +1,5 @@
-//! A late write in simulated time: a holder checks its lock, is paused for longer than its lease,
-//! and then writes. Meanwhile, the next holder has written.
+//! Simulates a late write: a holder checks its lock, pauses for longer than its lease, and then
+//! writes after the next holder already has.
 
 use std::{
     sync::{Arc, Mutex},
@@ -29,7 +29,7 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
-    /// The late write was rejected, and the value is that of the next holder.
+    /// Asserts that the late write was rejected and the next holder's value survived.
     pub(super) fn assert_rejected(&self) {
         let [first, second] = self.fences;
         assert!(first < second, "{self:?}");
@@ -38,8 +38,8 @@ impl Outcome {
         assert_eq!(self.value, "second", "{self:?}");
     }
 
-    /// Both writes were accepted, and the value of the next holder is lost.
-    pub(super) fn assert_lost(&self) {
+    /// Asserts that both writes were accepted, so the late one overwrote the next holder's value.
+    pub(super) fn assert_lost_update(&self) {
         assert_eq!((self.late, self.next), (Ok(()), Ok(())), "{self:?}");
         assert_eq!(self.value, "first", "{self:?}");
     }
@@ -66,7 +66,7 @@ pub(super) fn late_write(seed: u64, store: impl Store) -> Outcome {
             if !pause.is_zero() {
                 clock.freeze(pause);
                 clock.sleep(Duration::from_millis(1)).await;
-                // The lock is lost now, and the holder does not notice.
+                // The lock has expired by now, but the holder doesn't check it again.
             }
             (fence, store.lock().unwrap().write(name, fence))
         })
@@ -84,7 +84,7 @@ pub(super) fn late_write(seed: u64, store: impl Store) -> Outcome {
     }
 }
 
-/// Enough seeds for different latencies and timeouts.
+/// Enough seeds to cover a range of latencies and timeouts.
 pub(super) const SEEDS: std::ops::Range<u64> = 0..20;
 
 const LEASE: Duration = Duration::from_secs(10);

@@ -1,4 +1,4 @@
-//! Inspecting, listing and resetting locks.
+//! Tests inspecting, listing and resetting locks against in-memory nodes.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ const DOWN: Fault = Fault::Fail {
 };
 
 #[tokio::test(start_paused = true)]
-async fn inspect_returns_the_holder_and_the_remaining_time() {
+async fn inspect_returns_holder_and_remaining_time() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let status = redlock.inspect("r").await.unwrap();
@@ -58,7 +58,7 @@ async fn inspect_returns_the_holder_and_the_remaining_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_state_is_unknown_if_too_many_nodes_fail() {
+async fn state_is_unknown_with_no_quorum() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
@@ -86,7 +86,7 @@ async fn the_state_is_unknown_if_too_many_nodes_fail() {
     let error = redlock.is_locked("r").await.unwrap_err();
     assert!(matches!(error, Error::Undecided(_)), "{error:?}");
 
-    // A majority is enough, so the hanging node causes no delay.
+    // A quorum is enough, so `is_locked` doesn't wait for the unresponsive node.
     nodes.script(2, RequestKind::Inspect, Fault::Hang);
     let start = Instant::now();
     assert!(redlock.is_locked("r").await.unwrap());
@@ -95,7 +95,7 @@ async fn the_state_is_unknown_if_too_many_nodes_fail() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hanging_node_delays_inspect_only_briefly() {
+async fn unresponsive_node_delays_inspect_only_briefly() {
     let nodes = Nodes::new(3);
     let redlock = nodes
         .builder()
@@ -119,7 +119,7 @@ async fn a_hanging_node_delays_inspect_only_briefly() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn split_votes_are_not_a_holder() {
+async fn split_vote_is_not_reported_as_locked() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for (node, token) in [(0, "x"), (1, "y"), (2, "z")] {
@@ -138,7 +138,7 @@ async fn split_votes_are_not_a_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reset_reports_the_removed_keys_and_notifies_waiters() {
+async fn reset_reports_removed_keys_and_notifies_waiters() {
     let nodes = Nodes::new(3);
     let redlock = nodes
         .builder()
@@ -154,7 +154,7 @@ async fn a_reset_reports_the_removed_keys_and_notifies_waiters() {
     let waiting = tokio::spawn(async move { other.lock("r").timeout(30 * SECOND).await });
     tokio::time::sleep(100 * MS).await;
 
-    // A separate redlock simulates another process.
+    // A separate client stands in for another process.
     let operator = nodes.redlock();
     let reset = operator.reset("r").await.unwrap();
     assert_eq!((reset.removed(), reset.is_complete()), (2, false));
@@ -189,7 +189,7 @@ async fn a_reset_reports_the_removed_keys_and_notifies_waiters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_extension_after_a_reset_fails() {
+async fn extend_fails_after_reset() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
@@ -213,11 +213,14 @@ async fn an_extension_after_a_reset_fails() {
     assert!(!guard.is_valid());
 }
 
-async fn collect(redlock: &Redlock, prefix: &str) -> (BTreeSet<(String, String)>, Vec<NodeError>) {
-    split(redlock.list(prefix).unwrap().collect().await)
+async fn list_locks(
+    redlock: &Redlock,
+    prefix: &str,
+) -> (BTreeSet<(String, String)>, Vec<NodeError>) {
+    partition_results(redlock.list(prefix).unwrap().collect().await)
 }
 
-fn split(
+fn partition_results(
     found: Vec<Result<ListedLock, NodeError>>,
 ) -> (BTreeSet<(String, String)>, Vec<NodeError>) {
     let mut listed = BTreeSet::new();
@@ -234,8 +237,8 @@ fn split(
     (listed, errors)
 }
 
-/// Locks with two prefixes, 100 each, on three nodes.
-async fn two_hundred_locks(nodes: &Nodes) -> (Redlock, Vec<Guard>) {
+/// Acquires 100 locks under each of two prefixes.
+async fn acquire_200_locks(nodes: &Nodes) -> (Redlock, Vec<Guard>) {
     let redlock = nodes
         .builder()
         .ttl(60 * SECOND)
@@ -253,33 +256,33 @@ async fn two_hundred_locks(nodes: &Nodes) -> (Redlock, Vec<Guard>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn list_returns_the_keys_and_errors_of_each_node() {
+async fn list_returns_keys_and_errors_per_node() {
     let nodes = Nodes::new(3);
-    let (redlock, guards) = two_hundred_locks(&nodes).await;
-    let (listed, errors) = collect(&redlock, "order:").await;
+    let (redlock, guards) = acquire_200_locks(&nodes).await;
+    let (listed, errors) = list_locks(&redlock, "order:").await;
     assert_eq!(listed.len(), 300);
     assert!(errors.is_empty());
     assert!(listed.contains(&("order:99".to_owned(), "c".to_owned())));
-    assert_eq!(collect(&redlock, "").await.0.len(), 600);
-    assert_eq!(collect(&redlock, "order:9").await.0.len(), 33);
-    assert_eq!(collect(&redlock, "nothing").await.0.len(), 0);
+    assert_eq!(list_locks(&redlock, "").await.0.len(), 600);
+    assert_eq!(list_locks(&redlock, "order:9").await.0.len(), 33);
+    assert_eq!(list_locks(&redlock, "nothing").await.0.len(), 0);
 
-    // One node returns only its first page. The others are not affected.
+    // One node hangs after its first page and another is down. The healthy node is unaffected.
     nodes.0[1].script(RequestKind::List, [Fault::None, Fault::Hang]);
     nodes.script(2, RequestKind::List, DOWN);
-    let (listed, errors) = collect(&redlock, "order:").await;
-    let of = |label: &str| listed.iter().filter(|(_, on)| on == label).count();
-    assert_eq!((of("a"), of("b"), of("c")), (100, 8, 0));
-    let texts: BTreeSet<_> = errors.iter().map(ToString::to_string).collect();
+    let (listed, errors) = list_locks(&redlock, "order:").await;
+    let count_on = |label: &str| listed.iter().filter(|(_, on)| on == label).count();
+    assert_eq!((count_on("a"), count_on("b"), count_on("c")), (100, 8, 0));
+    let messages: BTreeSet<_> = errors.iter().map(ToString::to_string).collect();
     let expected = ["b timed out after 2000 ms", "c unreachable"].map(str::to_owned);
-    assert_eq!(texts, BTreeSet::from(expected));
+    assert_eq!(messages, BTreeSet::from(expected));
     drop(guards);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_paused_listing_requests_no_more_pages() {
+async fn list_fetches_pages_lazily() {
     let nodes = Nodes::new(3);
-    let (redlock, _guards) = two_hundred_locks(&nodes).await;
+    let (redlock, _guards) = acquire_200_locks(&nodes).await;
     let mut list = redlock.list("").unwrap();
     for _ in 0..6 {
         list.next().await.unwrap().unwrap();
@@ -295,24 +298,24 @@ async fn a_paused_listing_requests_no_more_pages() {
 #[tokio::test(start_paused = true)]
 async fn reset_all_removes_only_locks_with_the_prefix() {
     let nodes = Nodes::new(3);
-    let (redlock, guards) = two_hundred_locks(&nodes).await;
+    let (redlock, guards) = acquire_200_locks(&nodes).await;
     let tokens: BTreeSet<_> = guards.iter().map(|guard| guard.token().clone()).collect();
     let mut removed = redlock.reset_all("order:").unwrap();
     let mut found = Vec::new();
-    while let Some(one) = removed.next().await {
-        found.push(one);
+    while let Some(entry) = removed.next().await {
+        found.push(entry);
     }
     assert!(
         found
             .iter()
             .flatten()
-            .all(|one| tokens.contains(one.token().unwrap()))
+            .all(|entry| tokens.contains(entry.token().unwrap()))
     );
-    let (listed, errors) = split(found);
+    let (listed, errors) = partition_results(found);
     assert_eq!((listed.len(), errors.len()), (300, 0));
     assert_eq!(nodes.count_keys(), 300);
-    assert_eq!(collect(&redlock, "order:").await.0.len(), 0);
-    assert_eq!(collect(&redlock, "other:").await.0.len(), 300);
+    assert_eq!(list_locks(&redlock, "order:").await.0.len(), 0);
+    assert_eq!(list_locks(&redlock, "other:").await.0.len(), 300);
 
     let error = redlock.reset_all("").map(drop).unwrap_err();
     assert!(
@@ -325,24 +328,24 @@ async fn reset_all_removes_only_locks_with_the_prefix() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_admin_support_is_an_error_of_this_node_only() {
+async fn missing_admin_support_is_a_per_node_error() {
     let nodes = Nodes::new(2);
     let unsupported = CustomNode::new(
         "unsupported",
         MemoryNode::named("unsupported"),
-        |_, answer| answer,
+        |_, response| response,
     );
     let redlock = nodes.builder().node(unsupported).build().unwrap();
     let reset = redlock.reset("r").await.unwrap();
     let errors: Vec<_> = reset.nodes().iter().filter_map(NodeResult::error).collect();
     assert_eq!(errors.len(), 1);
     assert_eq!(errors[0].kind(), FailureKind::Unsupported);
-    let (_, errors) = collect(&redlock, "").await;
+    let (_, errors) = list_locks(&redlock, "").await;
     assert_eq!((errors.len(), errors[0].label()), (1, "unsupported"));
 }
 
 #[test]
-fn without_a_runtime_no_request_is_sent() {
+fn admin_calls_fail_without_runtime() {
     let runtime = redlock_testkit::SimRuntime::new(1);
     let redlock = Redlock::builder()
         .node(MemoryNode::new("a", runtime.to_runtime()))
@@ -363,7 +366,7 @@ fn without_a_runtime_no_request_is_sent() {
 /// A concurrent extension restores the key on the first nodes before the reset reaches the last
 /// node.
 #[tokio::test(start_paused = true)]
-async fn a_reset_removes_a_lock_that_is_being_extended() {
+async fn reset_removes_lock_despite_concurrent_extensions() {
     let nodes = Nodes::new(3);
     let builder = nodes.builder().ttl(8 * SECOND).node_timeout(2 * SECOND);
     let redlock = builder.renewal(Renewal::off()).build().unwrap();
@@ -393,7 +396,7 @@ async fn a_reset_removes_a_lock_that_is_being_extended() {
 
 /// A new holder acquires the lock before the reset verifies that the old holder is gone.
 #[tokio::test(start_paused = true)]
-async fn a_reset_does_not_remove_the_next_holder() {
+async fn reset_does_not_remove_next_holder() {
     let nodes = Nodes::new(3);
     let redlock = nodes
         .builder()
@@ -414,7 +417,7 @@ async fn a_reset_does_not_remove_the_next_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_a_key_prefix_resetting_one_resource_ends_a_lock_on_several() {
+async fn reset_of_one_resource_invalidates_multi_lock_with_key_prefix() {
     let nodes = Nodes::new(3);
     let builder = nodes
         .builder()

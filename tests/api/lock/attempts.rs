@@ -1,4 +1,4 @@
-//! Every outcome of an attempt. No outcome may leave a key behind.
+//! Tests each outcome of an acquire attempt against in-memory nodes. None may leak a key.
 
 use std::{
     pin::pin,
@@ -22,7 +22,7 @@ use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, advance, sleep};
 
 #[tokio::test(start_paused = true)]
-async fn all_nodes_grant_the_lock() {
+async fn acquire_succeeds_when_all_nodes_grant() {
     let nodes = Nodes::new(5);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
@@ -34,12 +34,12 @@ async fn all_nodes_grant_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_client_holds_the_lock() {
+async fn contended_attempt_releases_partial_grants() {
     let nodes = Nodes::new(5);
     let redlock = nodes.redlock();
     nodes.occupy([0, 1, 2], "r", SECOND).await;
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
-    // The attempt has already released its own keys, so that the next one can succeed.
+    // The failed attempt has already released its keys, so they can't block the next one.
     assert_eq!(
         nodes
             .tokens("r")
@@ -53,7 +53,7 @@ async fn another_client_holds_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn too_many_nodes_fail() {
+async fn acquire_fails_with_no_quorum() {
     let nodes = Nodes::new(5);
     let redlock = nodes.redlock();
     for node in [1, 3, 4] {
@@ -65,7 +65,7 @@ async fn too_many_nodes_fail() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_replies_are_lost() {
+async fn acquire_fails_and_cleans_up_when_all_replies_are_lost() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for node in 0..3 {
@@ -77,7 +77,7 @@ async fn all_replies_are_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_was_not_sent_is_not_released() {
+async fn unsent_acquire_needs_no_release() {
     let nodes = Nodes::new(1);
     let redlock = nodes.redlock();
     let fault = Fault::Fail {
@@ -91,7 +91,7 @@ async fn a_request_that_was_not_sent_is_not_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lock_is_granted_too_late() {
+async fn quorum_reached_after_validity_is_rejected() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for node in 0..3 {
@@ -114,7 +114,7 @@ async fn the_lock_is_granted_too_late() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_timeout_passes_while_nodes_hang() {
+async fn timeout_with_unresponsive_nodes_reports_unavailable() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for node in 0..3 {
@@ -137,7 +137,7 @@ async fn the_timeout_passes_while_nodes_hang() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_timeout_passes_while_another_client_holds_the_lock() {
+async fn timeout_behind_another_holder_reports_contention() {
     let nodes = Nodes::new(3);
     let _held = nodes.redlock().lock("r").await.unwrap();
     let another = nodes.redlock();
@@ -147,7 +147,7 @@ async fn the_timeout_passes_while_another_client_holds_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guard_can_be_dropped_on_any_thread() {
+async fn guard_can_be_dropped_on_any_thread() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     drop(redlock.lock("r").await.unwrap());
@@ -160,16 +160,16 @@ async fn a_guard_can_be_dropped_on_any_thread() {
     let guard = redlock.lock("r").await.unwrap();
     let panicked = std::thread::spawn(move || {
         let _guard = guard;
-        panic!("while the guard is held");
+        panic!("injected panic while holding the guard");
     });
     panicked.join().unwrap_err();
     nodes.assert_clean(&redlock).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failure_after_the_decision_turns_a_refusal_into_an_outage() {
+async fn failure_after_decision_turns_contention_into_unavailable() {
     let nodes = Nodes::new(5);
-    // One refusal and two failures decide the attempt. The third failure is known at the same time.
+    // One refusal and two failures decide the attempt, but a third failure arrives along with them.
     nodes.occupy([0], "r", 60 * SECOND).await;
     for node in 1..4 {
         nodes.memory(node).crash();
@@ -179,7 +179,7 @@ async fn a_failure_after_the_decision_turns_a_refusal_into_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn queued_tries_fail_with_the_timeout_of_a_running_one() {
+async fn queued_attempts_fail_when_in_flight_attempt_times_out() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for node in &nodes.0 {
@@ -194,10 +194,10 @@ async fn queued_tries_fail_with_the_timeout_of_a_running_one() {
     assert_eq!(start.elapsed(), 50 * MS);
 }
 
-/// Requests time out while the runtime is blocked, but that is only noticed afterwards. By then, new
-/// calls may wait behind them in the admission queue.
+/// A timeout that elapses while the runtime is blocked isn't noticed until it resumes. By then, new
+/// calls may be waiting behind the expired requests in the admission queue.
 #[tokio::test(start_paused = true)]
-async fn a_try_after_a_blocked_runtime_does_not_fail_with_an_earlier_timeout() {
+async fn attempt_after_blocked_runtime_ignores_stale_timeout() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for node in &nodes.0 {
@@ -205,13 +205,13 @@ async fn a_try_after_a_blocked_runtime_does_not_fail_with_an_earlier_timeout() {
     }
     let mut earlier = pin!(burst(&redlock, "earlier"));
     assert!(futures::poll!(&mut earlier).is_pending());
-    // The runtime is blocked: time passes, but nothing polls the calls.
+    // Simulate a blocked runtime: time passes, but nothing polls the calls.
     advance(SECOND).await;
     for node in &nodes.0 {
         node.heal();
     }
 
-    // In this order, the new calls join the queue before the earlier ones notice their timeout.
+    // Poll the new calls first, so they join the queue before the earlier ones see their timeout.
     let (later, earlier) = futures::join!(burst(&redlock, "later"), earlier);
     assert!(earlier.iter().all(is_unavailable));
     for result in later {
@@ -219,7 +219,7 @@ async fn a_try_after_a_blocked_runtime_does_not_fail_with_an_earlier_timeout() {
     }
 }
 
-/// Tries more locks than a new client admits at once.
+/// Attempts more locks concurrently than a new client's admission limit allows.
 async fn burst(redlock: &Redlock, prefix: &str) -> Vec<Result<Option<Guard>, Error>> {
     let try_lock = |number| redlock.lock(format!("{prefix}{number}")).try_acquire();
     join_all((0..20).map(try_lock)).await
@@ -231,7 +231,7 @@ const fn is_unavailable(result: &Result<Option<Guard>, Error>) -> bool {
 
 /// An error returned from `main` is printed with `Debug`.
 #[tokio::test(start_paused = true)]
-async fn debug_and_display_print_the_same_sentence() {
+async fn error_debug_output_matches_display() {
     let nodes = Nodes::new(3);
     for node in 0..3 {
         nodes.memory(node).crash();
@@ -245,7 +245,7 @@ async fn debug_and_display_print_the_same_sentence() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_lock_can_be_tried_at_once() {
+async fn try_acquire_succeeds_immediately_after_guard_drop() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for _ in 0..3 {
@@ -255,7 +255,7 @@ async fn a_dropped_lock_can_be_tried_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_waits_until_a_quarantine_has_passed() {
+async fn acquire_waits_out_restart_quarantine() {
     let nodes = Nodes::new(3);
     for node in 0..3 {
         let max_ttl = Ttl::new(60 * SECOND).unwrap();
@@ -274,7 +274,7 @@ async fn a_lock_waits_until_a_quarantine_has_passed() {
 }
 
 #[test]
-fn a_guard_may_outlive_its_runtime_and_the_redlock_works_in_the_next() {
+fn guard_and_client_can_outlive_their_runtime() {
     let runtime = || {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_time().start_paused(true).build().unwrap()
@@ -284,7 +284,7 @@ fn a_guard_may_outlive_its_runtime_and_the_redlock_works_in_the_next() {
     let redlock = nodes.redlock();
     let guard = first.block_on(async { redlock.lock("r").await.unwrap() });
     drop(first);
-    // The lock is released, as at the end of a program.
+    // Dropping the guard still releases the lock, as it would at process exit.
     drop(guard);
     assert_eq!(nodes.count_keys(), 0);
 
@@ -297,7 +297,7 @@ fn a_guard_may_outlive_its_runtime_and_the_redlock_works_in_the_next() {
 }
 
 #[test]
-fn without_a_runtime_no_request_is_sent() {
+fn acquire_without_runtime_sends_no_request() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let error = futures::executor::block_on(redlock.lock("r").into_future()).unwrap_err();
@@ -306,7 +306,7 @@ fn without_a_runtime_no_request_is_sent() {
 }
 
 #[test]
-fn without_timers_no_request_is_sent() {
+fn acquire_without_timers_sends_no_request() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -317,7 +317,7 @@ fn without_timers_no_request_is_sent() {
         .unwrap_err();
     assert!(matches!(error, Error::NoRuntime(_)), "{error}");
     assert_eq!(nodes.memory(0).calls().total(), 0);
-    // The redlock works on another runtime with timers.
+    // The same client works on a runtime that has timers enabled.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()
@@ -326,23 +326,23 @@ fn without_timers_no_request_is_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_panics_has_no_vote_and_is_released() {
+async fn panicking_node_counts_as_failed_and_is_cleaned_up() {
     for after_granting in [false, true] {
         let nodes = Nodes::new(2);
         let memory = MemoryNode::named("inner");
         let acquires = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&acquires);
-        let panicking = CustomNode::new("panics", memory.clone(), move |operation, answer| {
+        let panicking = CustomNode::new("panics", memory.clone(), move |operation, response| {
             if operation != RequestKind::Acquire {
-                return answer;
+                return response;
             }
             count.fetch_add(1, Ordering::Relaxed);
             async move {
                 if after_granting {
-                    answer.await?;
+                    response.await?;
                     sleep(5 * MS).await;
                 }
-                panic!("a node that panics");
+                panic!("injected node panic");
             }
             .boxed()
         });
@@ -383,7 +383,7 @@ async fn each_attempt_has_a_new_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_validity_starts_with_the_successful_attempt() {
+async fn validity_starts_at_successful_attempt() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.occupy([0, 1], "r", 300 * MS).await;
@@ -397,15 +397,14 @@ async fn the_validity_starts_with_the_successful_attempt() {
 }
 
 #[test]
-fn dropping_a_call_after_its_runtime_has_ended_polls_no_node() {
+fn dropping_call_after_runtime_shutdown_polls_no_node() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()
         .unwrap();
     let polls_outside = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&polls_outside);
-    // Timers panic when they are polled outside of their runtime, so the node counts such polls
-    // instead.
+    // Polling a timer outside its runtime would panic, so the node counts those polls instead.
     let inner = runtime.block_on(async { MemoryNode::named("inner") });
     let node = CustomNode::new("c", inner, move |_, _| {
         let count = Arc::clone(&count);
@@ -448,15 +447,15 @@ fn dropping_a_call_after_its_runtime_has_ended_polls_no_node() {
     assert_eq!(polls_outside.load(Ordering::Relaxed), 0);
 }
 
-/// A request reuses the timer of an earlier request, which had another deadline.
+/// Requests reuse timers, and must not inherit the previous request's deadline.
 #[tokio::test(start_paused = true)]
-async fn a_node_timeout_does_not_depend_on_earlier_requests() {
-    for (earlier_ttl, pause) in [(200 * MS, 10 * MS), (200 * MS, SECOND), (60 * SECOND, MS)] {
+async fn node_timeout_is_independent_of_earlier_requests() {
+    for (earlier_ttl, delay) in [(200 * MS, 10 * MS), (200 * MS, SECOND), (60 * SECOND, MS)] {
         let nodes = Nodes::new(1);
         let redlock = nodes.builder().build().unwrap();
         nodes.script(0, RequestKind::Acquire, Fault::DelayReply(MS));
         let _held = redlock.lock("earlier").ttl(earlier_ttl).await.unwrap();
-        sleep(pause).await;
+        sleep(delay).await;
         nodes.memory(0).hang();
         let start = Instant::now();
         redlock.lock("r").try_acquire().await.unwrap_err();

@@ -1,4 +1,5 @@
-//! The background task with thousands of renewals or releases, under tokio's cooperative budget.
+//! Verifies that the background task handles thousands of renewals or releases under Tokio's
+//! cooperative scheduling budget, using in-memory nodes.
 
 use std::{
     future::poll_fn,
@@ -23,27 +24,27 @@ use tokio::{
 };
 
 #[tokio::test(start_paused = true)]
-async fn a_request_is_not_polled_again_for_lack_of_budget() {
-    let (redlock, guards, polls) = many_locks().await;
+async fn exhausted_coop_budget_causes_no_extra_polls() {
+    let (redlock, guards, polls) = acquire_many_locks().await;
     drop(guards);
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
-    assert_eq!(polls.load(Ordering::Relaxed), MANY);
+    assert_eq!(polls.load(Ordering::Relaxed), LOCK_COUNT);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_program_runs_between_renewals() {
-    let (_redlock, _guards, polls) = many_locks().await;
+async fn renewals_do_not_starve_other_tasks() {
+    let (_redlock, _guards, polls) = acquire_many_locks().await;
     advance(Duration::from_secs(4)).await;
-    let mut has_paused = false;
-    while let done @ ..MANY = polls.load(Ordering::Relaxed) {
-        has_paused |= done > 0;
+    let mut has_yielded = false;
+    while let done @ ..LOCK_COUNT = polls.load(Ordering::Relaxed) {
+        has_yielded |= done > 0;
         yield_now().await;
     }
-    assert!(has_paused);
+    assert!(has_yielded);
 }
 
 #[tokio::test(start_paused = true)]
-async fn releases_keep_up_with_many_tasks_that_drop_their_guards() {
+async fn releases_keep_up_with_concurrent_guard_drops() {
     const TASKS: usize = 500;
     const ROUNDS: usize = 20;
     let node = MemoryNode::named("a");
@@ -60,29 +61,30 @@ async fn releases_keep_up_with_many_tasks_that_drop_their_guards() {
     });
     try_join_all(tasks).await.unwrap();
 
-    let left = node.keys().len();
-    assert!(left <= 3 * TASKS, "{left} locks are not released yet");
+    let unreleased = node.keys().len();
+    assert!(unreleased <= 3 * TASKS, "{unreleased} locks are still held");
 }
 
-/// Returns a client, its guards, and the number of times that later requests are polled.
-async fn many_locks() -> (Redlock, Vec<Guard>, Arc<AtomicUsize>) {
+/// Acquires `LOCK_COUNT` locks and returns the client, the guards and a poll counter for subsequent
+/// requests.
+async fn acquire_many_locks() -> (Redlock, Vec<Guard>, Arc<AtomicUsize>) {
     let polls = Arc::<AtomicUsize>::default();
-    let node = Cooperative(MemoryNode::named("a"), Arc::clone(&polls));
+    let node = CooperativeNode(MemoryNode::named("a"), Arc::clone(&polls));
     let builder = Redlock::builder().node(node).runtime(TokioRuntime::new());
     let redlock = builder.build().unwrap();
-    let locks = (0..MANY).map(|number| redlock.lock(number.to_string()).into_future());
+    let locks = (0..LOCK_COUNT).map(|number| redlock.lock(number.to_string()).into_future());
     let guards = try_join_all(locks).await.unwrap();
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     polls.store(0, Ordering::Relaxed);
     (redlock, guards, polls)
 }
 
-/// A node whose requests use up the budget, as those of a client library do. It counts their polls.
+/// A node that consumes Tokio's budget like a real client library, and counts request polls.
 #[derive(Debug)]
-struct Cooperative(MemoryNode, Arc<AtomicUsize>);
+struct CooperativeNode(MemoryNode, Arc<AtomicUsize>);
 
 #[async_trait]
-impl LockNode for Cooperative {
+impl LockNode for CooperativeNode {
     fn label(&self) -> &str {
         self.0.label()
     }
@@ -102,4 +104,4 @@ impl LockNode for Cooperative {
     }
 }
 
-const MANY: usize = 5_000;
+const LOCK_COUNT: usize = 5_000;

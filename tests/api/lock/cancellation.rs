@@ -1,6 +1,7 @@
-//! A call that is dropped at any of its polls leaves no key on any node.
+//! Tests cancel safety against in-memory nodes: dropping a future at any await point must not leak
+//! a key.
 //!
-//! The simulation checks this for the calls of a plain lock.
+//! The simulation tests cover the same property for plain locks.
 
 use std::{
     future::Future,
@@ -12,14 +13,14 @@ use futures::FutureExt;
 use redlock_testkit::{CacheFault, Fault, MemoryCache, RequestKind};
 use tokio::time::sleep;
 
-/// Drops the future after each possible number of polls, and checks the nodes each time. Returns
-/// the number of polls that the future needs to complete.
-async fn cancel_everywhere<T, F: Future<Output = T>>(
-    mut begin: impl AsyncFnMut() -> (Nodes, redlocks::Redlock),
+/// Drops the future after every possible number of polls, asserting each time that no key leaks.
+/// Returns the number of polls it takes to complete.
+async fn assert_cancel_safe<T, F: Future<Output = T>>(
+    mut setup: impl AsyncFnMut() -> (Nodes, redlocks::Redlock),
     run: impl Fn(redlocks::Redlock) -> F,
 ) -> usize {
     for polls in 0.. {
-        let (nodes, redlock) = begin().await;
+        let (nodes, redlock) = setup().await;
         let mut future = Box::pin(run(redlock.clone()));
         let mut done = false;
         for _ in 0..polls {
@@ -29,7 +30,7 @@ async fn cancel_everywhere<T, F: Future<Output = T>>(
                 done = true;
                 break;
             }
-            // Lets at most one reply arrive.
+            // Let at most one reply arrive.
             sleep(MS).await;
         }
         drop(future);
@@ -41,7 +42,7 @@ async fn cancel_everywhere<T, F: Future<Output = T>>(
     unreachable!("the future never completes")
 }
 
-/// Three nodes with different latencies of a few milliseconds.
+/// Returns three nodes with different latencies of a few milliseconds, and a client for them.
 async fn slow_nodes() -> (Nodes, redlocks::Redlock) {
     let nodes = Nodes::new(3);
     for (node, delay) in [(0, 3 * MS), (1, 5 * MS), (2, 9 * MS)] {
@@ -55,24 +56,24 @@ async fn slow_nodes() -> (Nodes, redlocks::Redlock) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_get_or_compute_leaves_no_key() {
-    let polls = cancel_everywhere(slow_nodes, async |redlock: redlocks::Redlock| {
+async fn get_or_compute_is_cancel_safe() {
+    let polls = assert_cancel_safe(slow_nodes, async |redlock: redlocks::Redlock| {
         let cache = MemoryCache::on_tokio();
         cache.fault_reads(CacheFault::Delay(2 * MS));
         cache.fault_writes(CacheFault::Delay(2 * MS));
         let request = redlock.get_or_compute(&cache, "r", SECOND);
-        let found = request.run(async || {
+        let result = request.run(async || {
             sleep(5 * MS).await;
             Ok::<_, &str>(String::from("value"))
         });
-        found.await.unwrap();
+        result.await.unwrap();
     });
     assert!(polls.await > 10);
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_a_waiting_get_or_compute_leaves_no_key() {
-    let polls = cancel_everywhere(slow_nodes, async |redlock: redlocks::Redlock| {
+async fn contended_get_or_compute_is_cancel_safe() {
+    let polls = assert_cancel_safe(slow_nodes, async |redlock: redlocks::Redlock| {
         let cache = MemoryCache::on_tokio();
         let get = || {
             redlock.get_or_compute(&cache, "r", SECOND).run(async || {
@@ -88,14 +89,14 @@ async fn dropping_a_waiting_get_or_compute_leaves_no_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_lock_all_leaves_no_key() {
+async fn lock_all_is_cancel_safe() {
     let occupied = async || {
         let (nodes, redlock) = slow_nodes().await;
         // Hold one resource, so that the call is also cancelled while it waits.
         nodes.occupy([0, 2], "b", 30 * MS).await;
         (nodes, redlock)
     };
-    let polls = cancel_everywhere(occupied, async |redlock: redlocks::Redlock| {
+    let polls = assert_cancel_safe(occupied, async |redlock: redlocks::Redlock| {
         let lock = redlock.lock_all(["a", "b", "c"]);
         let guard = lock.clone().timeout(500 * MS).await.unwrap();
         guard.extend(SECOND).await.unwrap();
@@ -105,10 +106,10 @@ async fn dropping_lock_all_leaves_no_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_a_call_on_a_lease_leaves_no_key() {
-    let polls = cancel_everywhere(slow_nodes, async |redlock: redlocks::Redlock| {
+async fn lease_operations_are_cancel_safe() {
+    let polls = assert_cancel_safe(slow_nodes, async |redlock: redlocks::Redlock| {
         let lease = redlock.lock("r").await.unwrap().into_lease();
-        // Dropping a lease releases nothing, so this test does it.
+        // Unlike a guard, a lease isn't released on drop, so the test has to release it.
         let release_on_drop = ReleaseOnDrop {
             redlock: redlock.clone(),
             lease: lease.clone(),

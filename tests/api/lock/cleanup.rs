@@ -1,4 +1,5 @@
-//! The clean-up in the background: late grants, failed releases, hanging nodes.
+//! Tests background cleanup after late grants, failed releases and hung requests, against in-memory
+//! nodes.
 
 use std::{
     future::Future,
@@ -22,7 +23,7 @@ use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, sleep};
 
 #[tokio::test(start_paused = true)]
-async fn an_unreachable_node_is_not_released() {
+async fn release_skips_node_that_acquire_never_reached() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.memory(2).crash();
@@ -36,7 +37,7 @@ async fn an_unreachable_node_is_not_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_release_is_repeated() {
+async fn failed_release_is_retried() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for node in 0..3 {
@@ -50,7 +51,7 @@ async fn a_failed_release_is_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_grant_counts_for_the_held_lock_and_is_released_with_it() {
+async fn late_grant_is_kept_until_release() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.script(2, RequestKind::Acquire, Fault::DelayRequest(30 * MS));
@@ -69,7 +70,7 @@ async fn a_late_grant_counts_for_the_held_lock_and_is_released_with_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grant_after_the_release_is_released_too() {
+async fn grant_arriving_after_release_is_cleaned_up() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.script(2, RequestKind::Acquire, Fault::DelayRequest(30 * MS));
@@ -92,7 +93,7 @@ async fn a_grant_after_the_release_is_released_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_hung_is_released_when_it_continues() {
+async fn unresponsive_node_is_cleaned_up_when_it_resumes() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.memory(2).hang();
@@ -103,9 +104,9 @@ async fn a_node_that_hung_is_released_when_it_continues() {
     nodes.assert_clean(&redlock).await;
 }
 
-/// The TTL of the key starts when the node executes the request.
+/// The key's TTL doesn't start until the node executes the request.
 #[tokio::test(start_paused = true)]
-async fn the_release_after_a_late_grant_is_repeated_until_the_key_would_expire() {
+async fn release_of_late_grant_is_retried_past_original_ttl() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.memory(2).hang();
@@ -117,7 +118,7 @@ async fn the_release_after_a_late_grant_is_repeated_until_the_key_would_expire()
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_clean_up_after_a_late_grant_lasts_as_long_as_its_key() {
+async fn late_grant_cleanup_keeps_retrying_while_key_is_live() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.memory(2).hang();
@@ -129,19 +130,19 @@ async fn the_clean_up_after_a_late_grant_lasts_as_long_as_its_key() {
     assert_eq!(
         nodes.count_keys(),
         1,
-        "the node has granted the lock, and lost each release"
+        "the node should have granted the lock and dropped every release"
     );
     nodes.0[2].set_rule(|_, _| Fault::None);
     sleep(400 * MS).await;
     assert_eq!(
         nodes.count_keys(),
         0,
-        "the key has not expired yet, so it must be released"
+        "cleanup must keep retrying until the key expires"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_release_of_a_lock_with_a_short_ttl_is_repeated() {
+async fn release_is_retried_within_short_ttl() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.0[2].script(RequestKind::Release, [Fault::DropRequest; 2]);
@@ -161,7 +162,7 @@ async fn the_release_of_a_lock_with_a_short_ttl_is_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_never_returns_is_abandoned() {
+async fn hung_acquire_is_abandoned_after_final_release() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.script(2, RequestKind::Acquire, Fault::HangAfter);
@@ -173,13 +174,13 @@ async fn a_call_that_never_returns_is_abandoned() {
     assert_eq!(
         nodes.memory(2).calls().release,
         1,
-        "there must be one more release before the call is abandoned"
+        "expected a final release before the call is abandoned"
     );
     assert_eq!(nodes.count_keys(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn flush_ends_at_its_limit_during_a_minimum_hold() {
+async fn flush_honors_timeout_during_min_hold() {
     let nodes = Nodes::new(3);
     let redlock = nodes.builder().build().unwrap();
     let hour = 3600 * SECOND;
@@ -197,7 +198,7 @@ async fn flush_ends_at_its_limit_during_a_minimum_hold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn flush_ends_at_its_limit_while_a_node_hangs() {
+async fn flush_honors_timeout_with_unresponsive_node() {
     let nodes = Nodes::new(3);
     let redlock = nodes.builder().build().unwrap();
     let guard = redlock.lock("r").await.unwrap();
@@ -220,28 +221,29 @@ async fn flush_does_not_wait_for_later_locks() {
     });
     let busy = async {
         loop {
-            // The background task is never idle, because the slow node answers after the next lock.
+            // The slow node only replies after the next acquire, so the background task never
+            // idles.
             redlock.lock("busy").await.unwrap().release().await;
             sleep(10 * MS).await;
         }
     };
-    let settled = async {
+    let flushed = async {
         sleep(25 * MS).await;
         redlock.lock("r").await.unwrap().release().await;
         let start = Instant::now();
         assert!(redlock.flush(FLUSH_TIMEOUT).await);
         start.elapsed()
     };
-    let took = tokio::select! {
+    let elapsed = tokio::select! {
         () = busy => unreachable!("the loop never ends"),
-        took = settled => took,
-        () = sleep(SECOND) => panic!("not settled, although no call takes longer than 30 ms"),
+        elapsed = flushed => elapsed,
+        () = sleep(SECOND) => panic!("flush is stuck, but no call takes longer than 30 ms"),
     };
-    assert_eq!(took, 30 * MS);
+    assert_eq!(elapsed, 30 * MS);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waker_called_by_the_clean_up_may_use_the_redlock() {
+async fn waker_invoked_by_cleanup_can_reenter_client() {
     struct DropGuard(std::sync::Mutex<Option<redlocks::Guard>>);
 
     impl std::task::Wake for DropGuard {
@@ -255,19 +257,19 @@ async fn a_waker_called_by_the_clean_up_may_use_the_redlock() {
     let guard = redlock.lock("later").await.unwrap();
     let waker = Waker::from(Arc::new(DropGuard(std::sync::Mutex::new(Some(guard)))));
     drop(redlock.lock("r").await.unwrap());
-    let mut settled = Box::pin(redlock.flush(FLUSH_TIMEOUT));
+    let mut flushed = Box::pin(redlock.flush(FLUSH_TIMEOUT));
     assert!(
-        settled
+        flushed
             .as_mut()
             .poll(&mut Context::from_waker(&waker))
             .is_pending()
     );
     sleep(MS).await;
-    assert_eq!(settled.now_or_never(), Some(true));
+    assert_eq!(flushed.now_or_never(), Some(true));
     nodes.assert_clean(&redlock).await;
 }
 
-/// Counts a call until it is dropped.
+/// Counts a call as pending until dropped.
 struct PendingCall(Arc<AtomicU32>);
 
 impl PendingCall {
@@ -285,11 +287,11 @@ impl Drop for PendingCall {
 
 #[tokio::test(start_paused = true)]
 #[ignore = "slow"]
-async fn a_hanging_node_has_a_bounded_number_of_pending_calls() {
+async fn pending_calls_to_unresponsive_node_are_bounded() {
     let nodes = Nodes::new(2);
     let waiting = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&waiting);
-    let hanging = CustomNode::new("c", MemoryNode::named("inner"), move |_, _| {
+    let unresponsive = CustomNode::new("c", MemoryNode::named("inner"), move |_, _| {
         let call = PendingCall::new(&count);
         async move {
             let _call = call;
@@ -299,32 +301,32 @@ async fn a_hanging_node_has_a_bounded_number_of_pending_calls() {
     });
     let redlock = nodes
         .builder()
-        .node(hanging)
+        .node(unresponsive)
         .ttl(600 * SECOND)
         .build()
         .unwrap();
-    for attempt in 0..15_000 {
+    for index in 0..15_000 {
         let guard = redlock
-            .lock(format!("r{attempt}"))
+            .lock(format!("r{index}"))
             .try_acquire()
             .await
             .unwrap()
             .unwrap();
-        // Half of them are released, half are dropped.
-        if attempt % 2 == 0 {
+        // Release half of the guards explicitly and drop the rest.
+        if index % 2 == 0 {
             guard.release().await;
         }
-        if attempt % 100 == 0 {
+        if index % 100 == 0 {
             sleep(10 * MS).await;
         }
     }
-    // A surplus clean-up ends after three node timeouts.
+    // Cleanups over the limit are abandoned after three node timeouts.
     sleep(7 * SECOND).await;
     let waiting = waiting.load(Ordering::Relaxed);
     assert!(waiting <= 10_001, "{waiting} calls are pending");
     assert_eq!(nodes.count_keys(), 0);
 
-    // Releases on the other nodes are still repeated.
+    // Releases on the healthy nodes are still retried.
     nodes.script(0, RequestKind::Release, Fault::DropRequest);
     nodes.script(1, RequestKind::Acquire, Fault::DelayReply(50 * MS));
     nodes.script(1, RequestKind::Release, Fault::DropRequest);
@@ -341,25 +343,25 @@ async fn a_hanging_node_has_a_bounded_number_of_pending_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_guards_dropped_at_once_are_all_released() {
-    drop_at_once(2_000).await;
+async fn bulk_drop_releases_every_lock() {
+    assert_bulk_drop_releases_all(2_000).await;
 }
 
-/// Drops more guards than the per-node limit on concurrent clean-ups.
+/// Drops more guards than the per-node limit on concurrent cleanups.
 #[tokio::test(start_paused = true)]
 #[ignore = "slow"]
-async fn thousands_of_guards_dropped_at_once_are_all_released() {
-    drop_at_once(12_000).await;
+async fn bulk_drop_over_cleanup_limit_releases_every_lock() {
+    assert_bulk_drop_releases_all(12_000).await;
 }
 
-async fn drop_at_once(count: usize) {
+async fn assert_bulk_drop_releases_all(count: usize) {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let mut guards = vec![];
-    for attempt in 0..count {
+    for index in 0..count {
         guards.push(
             redlock
-                .lock(format!("r{attempt}"))
+                .lock(format!("r{index}"))
                 .try_acquire()
                 .await
                 .unwrap()

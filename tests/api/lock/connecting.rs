@@ -1,4 +1,4 @@
-//! Nodes that must connect before the first request.
+//! Tests how connection setup affects acquisition, using in-memory nodes with a connect delay.
 
 use std::{
     future::pending,
@@ -17,22 +17,22 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::{MS, SECOND, VALIDITY};
 
-/// A node that takes `time` to connect. With `None`, it never connects; with zero, it fails at
-/// once.
+/// A node that takes `connect_delay` to connect. It hangs if the delay is `None`, and fails
+/// immediately if it is zero.
 #[derive(Debug)]
 struct ConnectingNode {
     inner: MemoryNode,
-    time: Option<Duration>,
+    connect_delay: Option<Duration>,
     is_connected: AtomicBool,
 }
 
 impl ConnectingNode {
-    async fn wait(&self) -> Result<(), NodeError> {
-        match self.time {
+    async fn simulate_connect(&self) -> Result<(), NodeError> {
+        match self.connect_delay {
             Some(Duration::ZERO) => {
                 return Err(NodeError::new("refused", FailureKind::Unreachable));
             }
-            Some(time) => sleep(time).await,
+            Some(connect_delay) => sleep(connect_delay).await,
             None => pending().await,
         }
         self.is_connected.store(true, Ordering::SeqCst);
@@ -47,12 +47,12 @@ impl LockNode for ConnectingNode {
     }
 
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
-        (!self.is_connected.load(Ordering::SeqCst)).then(|| self.wait().boxed())
+        (!self.is_connected.load(Ordering::SeqCst)).then(|| self.simulate_connect().boxed())
     }
 
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
         if !self.is_connected.load(Ordering::SeqCst) {
-            self.wait().await?;
+            self.simulate_connect().await?;
         }
         self.inner.call(request).await
     }
@@ -62,15 +62,15 @@ impl LockNode for ConnectingNode {
     }
 }
 
-/// A redlock with a node timeout of 50 ms, over nodes that need these times to connect.
-fn redlock(times: [Option<Duration>; 3]) -> Redlock {
-    let node = |(inner, time)| ConnectingNode {
+/// Returns a client with a 50 ms node timeout whose nodes have the given connect delays.
+fn redlock(connect_delays: [Option<Duration>; 3]) -> Redlock {
+    let node = |(inner, connect_delay)| ConnectingNode {
         inner,
-        time,
+        connect_delay,
         is_connected: AtomicBool::new(false),
     };
     let inner = ["a", "b", "c"].map(MemoryNode::named);
-    let builder = Redlock::builder().nodes(inner.into_iter().zip(times).map(node));
+    let builder = Redlock::builder().nodes(inner.into_iter().zip(connect_delays).map(node));
     builder
         .random(redlock_testkit::SimRandom::new(0))
         .ttl(SECOND)
@@ -81,14 +81,14 @@ fn redlock(times: [Option<Duration>; 3]) -> Redlock {
 }
 
 #[tokio::test(start_paused = true)]
-async fn connecting_takes_neither_from_the_node_timeout_nor_from_the_validity() {
+async fn connect_time_is_excluded_from_node_timeout_and_validity() {
     let redlock = redlock([Some(300 * MS), Some(200 * MS), Some(200 * MS)]);
     let guard = redlock.lock("r").try_acquire().await.unwrap().unwrap();
     assert_eq!(guard.remaining(), VALIDITY);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_minority_that_does_not_connect_delays_nothing() {
+async fn unconnected_minority_does_not_delay_acquire() {
     for other in [None, Some(Duration::ZERO)] {
         let redlock = redlock([other, Some(200 * MS), Some(300 * MS)]);
         let start = Instant::now();
@@ -98,7 +98,7 @@ async fn a_minority_that_does_not_connect_delays_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attempt_fails_as_soon_as_too_few_nodes_can_connect() {
+async fn attempt_fails_fast_when_no_quorum_can_connect() {
     let refused = Some(Duration::ZERO);
     let redlock = redlock([refused, refused, Some(SECOND)]);
     let start = Instant::now();
@@ -108,7 +108,7 @@ async fn an_attempt_fails_as_soon_as_too_few_nodes_can_connect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_timeout_of_the_lock_includes_connecting() {
+async fn acquire_timeout_includes_connect_time() {
     let redlock = redlock([None; 3]);
     let start = Instant::now();
     let error = redlock.lock("r").timeout(400 * MS).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! A node with answers that a test can change.
+//! Provides a node whose responses a test can intercept.
 
 use std::fmt;
 
@@ -7,21 +7,21 @@ use futures::{FutureExt, future::BoxFuture};
 use redlock_testkit::{MemoryNode, RequestKind};
 use redlocks::node::{KeyState, LockNode, NodeError, Operation, Reply, Request, Resource, Vote};
 
-pub(crate) type Answer = BoxFuture<'static, Result<Vote, NodeError>>;
+pub(crate) type ResponseFuture = BoxFuture<'static, Result<Vote, NodeError>>;
 
-/// Passes the answers of `inner` through a closure, which may delay, change or drop them.
+/// Passes each response from `inner` through a closure that can delay, replace or drop it.
 pub(crate) struct CustomNode<F> {
     label: &'static str,
     inner: MemoryNode,
-    answer: F,
+    intercept: F,
 }
 
-impl<F: Fn(RequestKind, Answer) -> Answer> CustomNode<F> {
-    pub(crate) fn new(label: &'static str, inner: MemoryNode, answer: F) -> Self {
+impl<F: Fn(RequestKind, ResponseFuture) -> ResponseFuture> CustomNode<F> {
+    pub(crate) fn new(label: &'static str, inner: MemoryNode, intercept: F) -> Self {
         Self {
             label,
             inner,
-            answer,
+            intercept,
         }
     }
 }
@@ -33,7 +33,9 @@ impl<F> fmt::Debug for CustomNode<F> {
 }
 
 #[async_trait]
-impl<F: Fn(RequestKind, Answer) -> Answer + Send + Sync + 'static> LockNode for CustomNode<F> {
+impl<F: Fn(RequestKind, ResponseFuture) -> ResponseFuture + Send + Sync + 'static> LockNode
+    for CustomNode<F>
+{
     fn label(&self) -> &str {
         self.label
     }
@@ -46,8 +48,10 @@ impl<F: Fn(RequestKind, Answer) -> Answer + Send + Sync + 'static> LockNode for 
         };
         let node = self.inner.clone();
         let request = request.clone();
-        let answer = async move { Ok(node.call(&request).await?.vote) };
-        (self.answer)(kind, answer.boxed()).await.map(Into::into)
+        let response = async move { Ok(node.call(&request).await?.vote) };
+        (self.intercept)(kind, response.boxed())
+            .await
+            .map(Into::into)
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {

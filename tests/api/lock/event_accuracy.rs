@@ -1,5 +1,5 @@
-//! Events are accurate: they name all resources and each failed node, and never report a lock that
-//! was not held.
+//! Verifies, against in-memory nodes, that events name every resource and failed node, and never
+//! report a lock that wasn't held.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -22,7 +22,7 @@ const DOWN: Fault = Fault::Fail {
     delivery: Delivery::NotSent,
 };
 
-fn observed(builder: RedlockBuilder) -> (Redlock, Arc<EventLog>) {
+fn observed_client(builder: RedlockBuilder) -> (Redlock, Arc<EventLog>) {
     let log = Arc::<EventLog>::default();
     let observer: Arc<dyn Observer> = Arc::<EventLog>::clone(&log);
     let builder = builder
@@ -35,7 +35,7 @@ fn observed(builder: RedlockBuilder) -> (Redlock, Arc<EventLog>) {
 #[tokio::test(start_paused = true)]
 async fn events_contain_all_resources() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(nodes.builder());
+    let (redlock, log) = observed_client(nodes.builder());
     nodes.script(2, RequestKind::Acquire, DOWN);
     redlock
         .lock_all(["first", "second", "third"])
@@ -44,7 +44,7 @@ async fn events_contain_all_resources() {
         .release()
         .await;
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
-    let events = log.shown();
+    let events = log.debug_output();
     assert_eq!(events.len(), 5, "{events:?}");
     for event in events {
         for name in ["\"first\"", "\"second\"", "\"third\""] {
@@ -54,8 +54,8 @@ async fn events_contain_all_resources() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_rejected_for_a_duplicate_server_is_not_reported_as_acquired() {
-    let (redlock, log) = observed(super::config_errors::with_alias());
+async fn duplicate_server_error_emits_no_acquired_event() {
+    let (redlock, log) = observed_client(super::config_errors::with_alias());
     redlock.lock("r").await.unwrap_err();
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(
@@ -71,9 +71,9 @@ async fn a_lock_rejected_for_a_duplicate_server_is_not_reported_as_acquired() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_rejected_for_its_fence_is_not_reported_as_acquired() {
+async fn fencing_regression_emits_no_acquired_event() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(nodes.builder());
+    let (redlock, log) = observed_client(nodes.builder());
     redlock.lock("r").fenced().await.unwrap().release().await;
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     log.read();
@@ -103,9 +103,9 @@ async fn a_lock_rejected_for_its_fence_is_not_reported_as_acquired() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_that_fail_an_admin_request_are_reported() {
+async fn admin_requests_report_failed_nodes() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(nodes.builder());
+    let (redlock, log) = observed_client(nodes.builder());
     let holder = nodes.redlock();
     let guard = holder.lock("order:1").await.unwrap();
     assert!(holder.flush(FLUSH_TIMEOUT).await);
@@ -132,14 +132,14 @@ async fn nodes_that_fail_an_admin_request_are_reported() {
             .await,
     );
     assert_eq!(events(), BTreeSet::from(failed));
-    // A node whose answer is not needed is not reported.
+    // A node isn't reported if the call completes without needing its response.
     nodes.script(2, RequestKind::Inspect, Fault::Hang);
     assert!(!redlock.is_locked("order:1").await.unwrap());
     assert_eq!(events(), BTreeSet::new());
     drop(guard);
 }
 
-/// The resource that is locked to compute the key `k`.
+/// The resource that `get_or_compute` locks for the cache key `k`.
 const RESOURCE: &str = "k#redlocks:compute";
 
 async fn compute(redlock: &Redlock, cache: &MemoryCache) -> Result<String, ComputeError<()>> {
@@ -153,7 +153,7 @@ async fn compute(redlock: &Redlock, cache: &MemoryCache) -> Result<String, Compu
 #[tokio::test(start_paused = true)]
 async fn get_or_compute_reports_one_wait_with_many_attempts() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(nodes.builder());
+    let (redlock, log) = observed_client(nodes.builder());
     let cache = MemoryCache::on_tokio();
     nodes.occupy(0..3, RESOURCE, 5 * SECOND).await;
     assert_eq!(compute(&redlock, &cache).await.unwrap(), "value");
@@ -167,11 +167,11 @@ async fn get_or_compute_reports_one_wait_with_many_attempts() {
     assert!(count("attempted") > 1, "{events:?}");
 }
 
-/// The caller notices no later than its next attempt, which it makes every five seconds.
+/// The waiter retries every five seconds and must detect the outage by its next attempt.
 #[tokio::test(start_paused = true)]
-async fn a_waiting_caller_notices_an_outage() {
+async fn get_or_compute_waiter_detects_quorum_loss() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(nodes.builder());
+    let (redlock, log) = observed_client(nodes.builder());
     let cache = MemoryCache::on_tokio();
     nodes.occupy(0..3, RESOURCE, 60 * SECOND).await;
     log.read();
@@ -181,8 +181,8 @@ async fn a_waiting_caller_notices_an_outage() {
         nodes.memory(0).hang();
         nodes.memory(1).hang();
     };
-    let (found, ()) = join(compute(&redlock, &cache), outage).await;
-    assert!(matches!(found, Err(ComputeError::Lock(_))), "{found:?}");
+    let (result, ()) = join(compute(&redlock, &cache), outage).await;
+    assert!(matches!(result, Err(ComputeError::Lock(_))), "{result:?}");
     assert!(start.elapsed() < 6 * SECOND, "{:?}", start.elapsed());
     assert_eq!((log.count("waiting"), log.count("gave up")), (1, 1));
 }

@@ -1,4 +1,4 @@
-//! An observer that records events: [`EventLog`].
+//! Provides [`EventLog`], an observer that records events for tests to assert on.
 
 use std::{
     mem,
@@ -14,23 +14,26 @@ use redlocks::observe::{
 
 use crate::support::SECOND;
 
-/// Records each event as a line, and its `Debug` output.
+/// Records a one-line summary and the `Debug` output for each event.
 #[derive(Debug, Default)]
 pub(crate) struct EventLog {
     lines: Mutex<Vec<String>>,
-    shown: Mutex<String>,
+    debug_output: Mutex<String>,
     held: AtomicI64,
     waiters: AtomicI64,
 }
 
 impl EventLog {
-    fn note(&self, line: String, event: &dyn std::fmt::Debug) {
+    fn record(&self, line: String, event: &dyn std::fmt::Debug) {
         self.lines.lock().unwrap().push(line);
-        self.shown.lock().unwrap().push_str(&format!("{event:?}\n"));
+        self.debug_output
+            .lock()
+            .unwrap()
+            .push_str(&format!("{event:?}\n"));
     }
 
-    /// Returns the events since the last call, except those of finished releases, which come from
-    /// the background.
+    /// Drains the summaries recorded so far, omitting `ReleaseFinished` events because those are
+    /// emitted in the background.
     pub(crate) fn read(&self) -> Vec<String> {
         let mut lines = mem::take(&mut *self.lines.lock().unwrap());
         lines.retain(|line| !line.starts_with("freed"));
@@ -41,18 +44,18 @@ impl EventLog {
         mem::take(&mut *self.lines.lock().unwrap())
     }
 
-    pub(crate) fn count(&self, start: &str) -> usize {
+    pub(crate) fn count(&self, prefix: &str) -> usize {
         self.lines
             .lock()
             .unwrap()
             .iter()
-            .filter(|line| line.starts_with(start))
+            .filter(|line| line.starts_with(prefix))
             .count()
     }
 
-    /// The `Debug` output of each event.
-    pub(crate) fn shown(&self) -> Vec<String> {
-        self.shown
+    /// Returns the `Debug` output for every event.
+    pub(crate) fn debug_output(&self) -> Vec<String> {
+        self.debug_output
             .lock()
             .unwrap()
             .lines()
@@ -60,7 +63,7 @@ impl EventLog {
             .collect()
     }
 
-    /// The numbers of held locks and of waiting calls.
+    /// Returns the number of held locks and the number of waiters.
     pub(crate) fn gauges(&self) -> (i64, i64) {
         (
             self.held.load(Ordering::Relaxed),
@@ -82,10 +85,10 @@ impl Observer for EventLog {
             } => {
                 let outcome = failure.map_or("granted", AcquireFailure::name);
                 assert_eq!(holder.is_some(), remaining.is_some(), "{event:?}");
-                let until = remaining
+                let suffix = remaining
                     .map(|remaining| format!(" for {remaining:?}"))
                     .unwrap_or_default();
-                format!("attempted {number} {outcome}{until}")
+                format!("attempted {number} {outcome}{suffix}")
             }
             EventKind::WaitStarted { .. } => {
                 self.waiters.fetch_add(1, Ordering::Relaxed);
@@ -151,21 +154,21 @@ impl Observer for EventLog {
             EventKind::JobFinished { outcome, .. } => format!("job {}", outcome.name()),
             other => format!("{other:?}"),
         };
-        self.note(line, event);
+        self.record(line, event);
     }
 
     fn warning(&self, event: &Warning) {
-        self.note("warned".to_owned(), event);
+        self.record("warned".to_owned(), event);
     }
 
     fn node_failed(&self, event: &NodeFailed<'_>) {
-        self.note(
+        self.record(
             format!("failed {} {:?}", event.error.label(), event.error.kind()),
             event,
         );
     }
 
     fn node_recovered(&self, event: &NodeRecovered<'_>) {
-        self.note("node recovered".to_owned(), event);
+        self.record("node recovered".to_owned(), event);
     }
 }

@@ -1,5 +1,5 @@
-//! Nodes that lose their fence counters start again from their clocks. `docs/guarantees.md`
-//! describes the consequences.
+//! Tests fencing tokens on in-memory nodes that lose their counters and reseed them from their
+//! clocks. See `docs/guarantees.md` for the consequences.
 
 use std::time::Duration;
 
@@ -21,8 +21,9 @@ async fn next_fence(redlock: &Redlock) -> Result<Fence, Error> {
     Ok(fence)
 }
 
-/// The client gets a fence from *a* and *b*. Then *a* loses its counter, and *b* is down.
-async fn lose_the_counter_of_a_majority(nodes: &[MemoryNode], first: &Redlock) -> Fence {
+/// Returns a fencing token issued by the first two nodes, after clearing the first node's counter
+/// and crashing the second.
+async fn lose_counter_on_quorum(nodes: &[MemoryNode], first: &Redlock) -> Fence {
     nodes[2].crash();
     let before = next_fence(first).await.unwrap();
     nodes[2].restart();
@@ -33,21 +34,21 @@ async fn lose_the_counter_of_a_majority(nodes: &[MemoryNode], first: &Redlock) -
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_synchronized_clocks_fences_grow_although_a_counter_was_lost() {
+async fn fencing_token_increases_after_counter_loss_with_synchronized_clocks() {
     let nodes = MemoryNode::cluster(3);
-    let before = lose_the_counter_of_a_majority(&nodes, &client(&nodes)).await;
+    let before = lose_counter_on_quorum(&nodes, &client(&nodes)).await;
     assert!(next_fence(&client(&nodes)).await.unwrap() > before);
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_different_clocks_a_new_client_can_get_a_smaller_fence() {
+async fn fencing_token_can_regress_for_new_client_with_clock_skew() {
     let nodes = MemoryNode::cluster(3);
     nodes[1].step_clock_forward(HOUR);
     let first = client(&nodes);
-    let before = lose_the_counter_of_a_majority(&nodes, &first).await;
+    let before = lose_counter_on_quorum(&nodes, &first).await;
     // A client that has never seen a fence cannot detect the regression.
     assert!(next_fence(&client(&nodes)).await.unwrap() < before);
-    // A client that remembers an earlier fence raises the counters, which helps all clients.
+    // A client that remembers an earlier fence raises the counters, repairing them for everyone.
     let after = next_fence(&first).await.unwrap();
     assert!(after > before);
     assert!(next_fence(&client(&nodes)).await.unwrap() > after);
@@ -55,26 +56,26 @@ async fn with_different_clocks_a_new_client_can_get_a_smaller_fence() {
 
 /// Nodes ignore a fence that is more than a day ahead of their clocks.
 #[tokio::test(start_paused = true)]
-async fn a_smaller_fence_than_before_is_an_error() {
+async fn unrepairable_fencing_regression_fails_until_clocks_catch_up() {
     let nodes = MemoryNode::cluster(3);
     nodes[1].step_clock_forward(48 * HOUR);
     let first = client(&nodes);
-    let before = lose_the_counter_of_a_majority(&nodes, &first).await;
+    let before = lose_counter_on_quorum(&nodes, &first).await;
     let error = next_fence(&first).await.unwrap_err();
     assert!(
         matches!(error, Error::FenceRegression { last_issued, .. } if last_issued == before),
         "{error}"
     );
     assert!(first.flush(FLUSH_TIMEOUT).await);
-    // When the clocks have caught up, fences grow again.
+    // Once the clocks catch up, fencing tokens increase again.
     tokio::time::sleep(48 * HOUR).await;
     assert!(next_fence(&first).await.unwrap() > before);
 }
 
-/// The clocks of these nodes are a year behind the client's, so the client cannot tell that the
-/// counter is false.
+/// The nodes' clocks are a year behind the client's, so the client can't tell that the counter is
+/// bogus.
 #[tokio::test(start_paused = true)]
-async fn a_majority_does_not_follow_a_counter_that_is_far_ahead() {
+async fn nodes_reject_counter_far_ahead_of_their_clocks() {
     let nodes = MemoryNode::cluster(3);
     let redlock = client(&nodes);
     let before = next_fence(&redlock).await.unwrap();
@@ -86,10 +87,9 @@ async fn a_majority_does_not_follow_a_counter_that_is_far_ahead() {
     assert_eq!(next_fence(&redlock).await.unwrap().get(), before.get() + 2);
 }
 
-/// This is why a counter is compared with the clocks of the other nodes, and not with their
-/// counters.
+/// This is why a counter is validated against the other nodes' clocks rather than their counters.
 #[tokio::test(start_paused = true)]
-async fn the_counters_of_healthy_nodes_can_be_months_apart() {
+async fn healthy_counters_can_be_months_apart() {
     let nodes = MemoryNode::cluster(3);
     let resource = Resource::new("r").unwrap();
     let redlock = client(&nodes);

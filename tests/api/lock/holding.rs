@@ -1,4 +1,4 @@
-//! Held locks: validity, extension, loss, release, and leases.
+//! Tests a held lock's validity, extension, loss, release and leases against in-memory nodes.
 
 use super::custom_node::CustomNode;
 use crate::support::{MS, Nodes, SECOND, VALIDITY};
@@ -14,7 +14,7 @@ use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, advance, sleep};
 
 #[tokio::test(start_paused = true)]
-async fn a_guard_becomes_invalid_before_the_key_expires_on_any_node() {
+async fn guard_expires_before_its_keys() {
     let nodes = Nodes::new(3);
     let guard = nodes.redlock().lock("r").await.unwrap();
     sleep(VALIDITY - MS).await;
@@ -28,7 +28,7 @@ async fn a_guard_becomes_invalid_before_the_key_expires_on_any_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_extension_counts_from_its_start_and_never_shortens_the_lock() {
+async fn extension_is_measured_from_its_start_and_never_shortens_lock() {
     let nodes = Nodes::new(3);
     let guard = nodes.redlock().lock("r").await.unwrap();
     sleep(500 * MS).await;
@@ -63,13 +63,13 @@ async fn extending_an_expired_guard_sends_no_request() {
         lost.to_string(),
         r#"lost "r": it expired before it was extended"#
     );
-    // The key briefly outlives the validity, and the clean-up removes it.
+    // The keys briefly outlive the guard, so cleanup removes them.
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(nodes.count_keys(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_extension_does_not_change_the_lock() {
+async fn failed_extension_leaves_lock_unchanged() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
@@ -82,9 +82,9 @@ async fn a_failed_extension_does_not_change_the_lock() {
     assert_eq!(
         nodes.memory(1).calls().release,
         0,
-        "a held lock is not released"
+        "a failed extension must not release the lock"
     );
-    // The extension can be repeated.
+    // The extension can be retried.
     guard.extend(SECOND).await.unwrap();
     assert_eq!(guard.remaining(), VALIDITY);
     nodes.memory(0).resume();
@@ -93,7 +93,7 @@ async fn a_failed_extension_does_not_change_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn too_many_nodes_without_the_key_are_a_loss_in_any_order_of_replies() {
+async fn quorum_loss_is_detected_regardless_of_reply_order() {
     for down in 0..5 {
         let nodes = Nodes::new(5);
         let redlock = nodes.redlock();
@@ -120,7 +120,7 @@ async fn too_many_nodes_without_the_key_are_a_loss_in_any_order_of_replies() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_reply_to_a_failed_extension_can_reveal_the_loss() {
+async fn late_reply_to_failed_extension_reveals_quorum_loss() {
     let nodes = Nodes::new(5);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
@@ -153,13 +153,13 @@ async fn a_late_reply_to_a_failed_extension_can_reveal_the_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_extended_by_less_is_released_until_its_first_end() {
-    for by_guard in [true, false] {
+async fn shorter_extension_does_not_cut_release_retries_short() {
+    for via_guard in [true, false] {
         let nodes = Nodes::new(3);
         let redlock = nodes.redlock();
         let guard = redlock.lock("r").ttl(10 * SECOND).await.unwrap();
-        let until = guard.remaining();
-        let lease = if by_guard {
+        let original_validity = guard.remaining();
+        let lease = if via_guard {
             guard.extend(SECOND).await.unwrap();
             guard.into_lease()
         } else {
@@ -167,8 +167,8 @@ async fn a_lease_extended_by_less_is_released_until_its_first_end() {
         };
         assert_eq!(
             lease.validity(),
-            until,
-            "an extension never shortens a lock"
+            original_validity,
+            "an extension must not shorten the lock"
         );
         nodes.0[2].set_rule(|operation, _| match operation {
             RequestKind::Release => Fault::DropRequest,
@@ -184,7 +184,7 @@ async fn a_lease_extended_by_less_is_released_until_its_first_end() {
 
 /// Nodes never shorten a key's TTL, so the lease stays valid even if the future is polled too late.
 #[tokio::test(start_paused = true)]
-async fn a_shorter_extension_that_is_polled_late_does_not_change_the_lease() {
+async fn shorter_extension_polled_late_leaves_lease_unchanged() {
     for from_another_process in [false, true] {
         let nodes = Nodes::new(3);
         let redlock = nodes.redlock();
@@ -194,14 +194,14 @@ async fn a_shorter_extension_that_is_polled_late_does_not_change_the_lease() {
             .await
             .unwrap()
             .into_lease();
-        let arrived = Lease::new(lease.resource().clone(), lease.token().clone(), lease.ttl());
+        let received = Lease::new(lease.resource().clone(), lease.token().clone(), lease.ttl());
         for node in 0..3 {
             nodes.script(node, RequestKind::Extend, Fault::DelayReply(10 * MS));
         }
         {
             let mut extending = pin!(redlock.extend(
                 if from_another_process {
-                    &arrived
+                    &received
                 } else {
                     &lease
                 },
@@ -213,7 +213,7 @@ async fn a_shorter_extension_that_is_polled_late_does_not_change_the_lease() {
                 let error = extending.await.unwrap_err();
                 assert!(
                     matches!(error, Error::TooSlow(_)),
-                    "the end of this lease is not known: {error}"
+                    "expected `TooSlow` for a lease with unknown expiry: {error}"
                 );
             } else {
                 let extended = extending.await.unwrap();
@@ -223,19 +223,23 @@ async fn a_shorter_extension_that_is_polled_late_does_not_change_the_lease() {
         }
         assert!(redlock.flush(FLUSH_TIMEOUT).await);
         assert_eq!(nodes.count_keys(), 3);
-        assert!(redlock.adopt(&arrived).await.unwrap().is_valid());
+        assert!(redlock.adopt(&received).await.unwrap().is_valid());
     }
 }
 
-/// A loss is reported shortly before the end of the validity, and the keys are released then.
+/// The loss is reported shortly before the guard would expire, which triggers the release of its
+/// keys.
 #[tokio::test(start_paused = true)]
-async fn a_lease_taken_after_the_loss_was_reported_is_lost() {
+async fn into_lease_after_reported_loss_returns_lost_lease() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
     let start = Instant::now();
     assert_eq!(guard.lost().await, LossReason::Expired);
-    assert!(start.elapsed() < VALIDITY, "later, every lease has expired");
+    assert!(
+        start.elapsed() < VALIDITY,
+        "the loss must be reported before the lease expires on its own"
+    );
     let lease = guard.into_lease();
     assert_eq!(lease.validity(), Duration::ZERO);
     let error = redlock.adopt(&lease).await.unwrap_err();
@@ -246,7 +250,7 @@ async fn a_lease_taken_after_the_loss_was_reported_is_lost() {
 /// Nodes keep the key during the grace period, so the lease itself must record that the lock was
 /// lost.
 #[tokio::test(start_paused = true)]
-async fn a_lost_lease_is_lost_in_other_processes_too() {
+async fn lost_lease_stays_lost_after_serialization() {
     for extended in [false, true] {
         let nodes = Nodes::new(3);
         let builder = || nodes.builder().ttl(SECOND).grace(5 * SECOND);
@@ -256,12 +260,12 @@ async fn a_lost_lease_is_lost_in_other_processes_too() {
         let guard = first.lock("r").await.unwrap();
         guard.lost().await;
         let sent = serde_json::to_string(&guard.into_lease()).unwrap();
-        let arrived: Lease = serde_json::from_str(&sent).unwrap();
-        assert_eq!(nodes.count_keys(), 3, "nodes still store the keys");
+        let received: Lease = serde_json::from_str(&sent).unwrap();
+        assert_eq!(nodes.count_keys(), 3, "the keys must outlive the guard");
         let error = if extended {
-            second.extend(&arrived, SECOND).await.unwrap_err()
+            second.extend(&received, SECOND).await.unwrap_err()
         } else {
-            second.adopt(&arrived).await.unwrap_err()
+            second.adopt(&received).await.unwrap_err()
         };
         assert!(
             matches!(
@@ -275,15 +279,15 @@ async fn a_lost_lease_is_lost_in_other_processes_too() {
         );
         assert_eq!(nodes.memory(0).calls().extend, 0);
         assert!(
-            second.release(&arrived).await.is_released(),
-            "a lost lease can be released"
+            second.release(&received).await.is_released(),
+            "releasing a lost lease must succeed"
         );
         assert_eq!(nodes.count_keys(), 0);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_of_a_lost_lock_contains_the_reason() {
+async fn lease_records_loss_reason() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
@@ -308,9 +312,9 @@ async fn a_lease_of_a_lost_lock_contains_the_reason() {
     nodes.assert_clean(&redlock).await;
 }
 
-/// A node without the key does not mean that there is another holder.
+/// A missing key doesn't imply that someone else holds the lock.
 #[tokio::test(start_paused = true)]
-async fn an_extension_that_fails_during_an_outage_is_unavailable_and_not_contended() {
+async fn extension_with_no_quorum_reports_unavailable_not_contended() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
@@ -324,7 +328,7 @@ async fn an_extension_that_fails_during_an_outage_is_unavailable_and_not_contend
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_extension_granted_after_the_old_end_is_a_loss() {
+async fn extension_granted_after_expiry_loses_lock() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
@@ -349,7 +353,7 @@ async fn an_extension_granted_after_the_old_end_is_a_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_is_reported_before_all_nodes_have_answered() {
+async fn quorum_loss_is_reported_before_all_nodes_respond() {
     let nodes = Nodes::new(5);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
@@ -379,7 +383,7 @@ async fn a_loss_is_reported_before_all_nodes_have_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_reports_the_state_of_the_lock() {
+async fn release_outcome_reflects_lock_state() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
 
@@ -411,7 +415,7 @@ async fn a_release_reports_the_state_of_the_lock() {
     assert_eq!(
         nodes.count_keys(),
         3,
-        "the keys of the other client are not touched"
+        "the other client's keys must be left alone"
     );
     nodes.vacate([0, 1, 2], "r").await;
 
@@ -437,12 +441,16 @@ async fn another_process_can_extend_adopt_and_release_a_lease() {
 
     let lease = first.lock("r").await.unwrap().into_lease();
     assert!(first.flush(FLUSH_TIMEOUT).await);
-    assert_eq!(nodes.count_keys(), 3, "into_lease releases nothing");
+    assert_eq!(
+        nodes.count_keys(),
+        3,
+        "`into_lease` must not release the lock"
+    );
 
     // Another process knows only the resource, the token and the TTL.
-    let arrived = Lease::new(lease.resource().clone(), lease.token().clone(), lease.ttl());
+    let received = Lease::new(lease.resource().clone(), lease.token().clone(), lease.ttl());
     sleep(300 * MS).await;
-    let extended = second.extend(&arrived, 3 * SECOND).await.unwrap();
+    let extended = second.extend(&received, 3 * SECOND).await.unwrap();
     assert_eq!(extended.ttl().get(), 3 * SECOND);
     assert!(nodes.memory(0).keys()[0].remaining > 2 * SECOND);
 
@@ -452,7 +460,7 @@ async fn another_process_can_extend_adopt_and_release_a_lease() {
     assert!(first.release(&lease).await.is_released());
     assert_eq!(nodes.count_keys(), 0);
 
-    let lost = second.adopt(&arrived).await.unwrap_err();
+    let lost = second.adopt(&received).await.unwrap_err();
     assert!(
         matches!(
             lost,
@@ -470,7 +478,7 @@ async fn another_process_can_extend_adopt_and_release_a_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_expired_lease_is_not_extended() {
+async fn expired_lease_is_not_extended() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let lease = redlock.lock("r").await.unwrap().into_lease();
@@ -490,7 +498,7 @@ async fn an_expired_lease_is_not_extended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_can_be_adopted_after_an_outage() {
+async fn lease_can_be_adopted_after_an_outage() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let lease = redlock.lock("r").await.unwrap().into_lease();
@@ -520,13 +528,13 @@ async fn adopting_a_lost_lease_removes_its_keys() {
 
 /// A node that never received the extension may still have the key from the acquire.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_did_not_receive_the_extension_is_released_too() {
+async fn release_includes_node_that_missed_extension() {
     let nodes = Nodes::new(2);
     let memory = MemoryNode::named("inner");
-    // Without a connection, an extension fails after a while and is never sent.
-    let reconnecting = CustomNode::new("reconnecting", memory.clone(), |operation, answer| {
+    // Simulate a lost connection: extensions fail after a delay without being sent.
+    let reconnecting = CustomNode::new("reconnecting", memory.clone(), |operation, response| {
         if operation != RequestKind::Extend {
-            return answer;
+            return response;
         }
         async {
             sleep(10 * MS).await;
@@ -544,7 +552,7 @@ async fn a_node_that_did_not_receive_the_extension_is_released_too() {
     nodes.assert_clean(&redlock).await;
     assert!(
         memory.keys().is_empty(),
-        "the lock was released before the extension had returned"
+        "key leaked by a release while the extension was in flight"
     );
 
     let lease = redlock.lock("r").await.unwrap().into_lease();
@@ -566,7 +574,7 @@ async fn a_node_that_did_not_receive_the_extension_is_released_too() {
     nodes.assert_clean(&redlock).await;
     assert!(
         memory.keys().is_empty(),
-        "the lock was lost after the extension had returned"
+        "key leaked by a loss after the extension completed"
     );
 
     let lease = redlock.lock("r").await.unwrap().into_lease();
@@ -576,12 +584,12 @@ async fn a_node_that_did_not_receive_the_extension_is_released_too() {
     nodes.assert_clean(&redlock).await;
     assert!(
         memory.keys().is_empty(),
-        "the lock was lost before the extension had returned"
+        "key leaked by a loss while the extension was in flight"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_lock_can_have_only_one_guard() {
+async fn lock_cannot_be_acquired_twice() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let lock = redlock.lock("r");
@@ -593,7 +601,7 @@ async fn one_lock_can_have_only_one_guard() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn try_acquire_waits_for_the_release_after_the_minimum_hold_time() {
+async fn try_acquire_waits_for_in_flight_release_after_min_hold() {
     let nodes = Nodes::new(1);
     let redlock = nodes.redlock();
     drop(redlock.lock("r").min_hold(100 * MS).await.unwrap());
@@ -603,6 +611,10 @@ async fn try_acquire_waits_for_the_release_after_the_minimum_hold_time() {
     assert_eq!(start.elapsed(), Duration::ZERO);
 
     sleep(110 * MS).await;
-    assert_eq!(nodes.count_keys(), 1, "the release is on its way");
+    assert_eq!(
+        nodes.count_keys(),
+        1,
+        "the release should still be in flight"
+    );
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_some());
 }

@@ -1,4 +1,5 @@
-//! The queue permit, which decides which waiter of a process may contact the nodes.
+//! Tests the local lock, which decides which of a client's waiters may contact the nodes. Runs
+//! against in-memory nodes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +19,7 @@ use crate::support::{MS, Nodes, SECOND, paused_runtime};
 
 /// Even waiters that have not contacted any node must report the outage.
 #[tokio::test(start_paused = true)]
-async fn waiters_in_the_queue_report_an_outage_and_not_contention() {
+async fn queued_waiters_report_no_quorum_not_contention() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for node in 0..3 {
@@ -45,7 +46,7 @@ async fn waiters_in_the_queue_report_an_outage_and_not_contention() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_that_is_not_polled_is_skipped() {
+async fn unpolled_waiter_is_skipped() {
     let redlock = Nodes::new(3)
         .builder()
         .node_timeout(100 * MS)
@@ -60,8 +61,12 @@ async fn a_task_that_is_not_polled_is_skipped() {
         guard.release().await;
         let start = Instant::now();
         let next = next.await.unwrap();
-        assert_eq!(start.elapsed(), 2 * SECOND, "at the second check");
-        // The skipped task continues, and waits like any other client.
+        assert_eq!(
+            start.elapsed(),
+            2 * SECOND,
+            "the idle task should be skipped on the second check"
+        );
+        // Once polled again, the skipped task waits like any other client.
         assert!((&mut idle).now_or_never().is_none());
         next.release().await;
         idle.await.unwrap().release().await;
@@ -69,43 +74,44 @@ async fn a_task_that_is_not_polled_is_skipped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_that_ignores_the_release_of_another_client_is_skipped() {
+async fn unpolled_waiter_is_skipped_after_remote_release() {
     let nodes = Nodes::new(3);
-    let here = nodes.builder().node_timeout(100 * MS).build().unwrap();
-    let there = nodes.redlock();
-    let guard = there.lock("r").ttl(60 * SECOND).await.unwrap();
-    let mut idle = here.lock("r").into_future();
+    let local = nodes.builder().node_timeout(100 * MS).build().unwrap();
+    let remote = nodes.redlock();
+    let guard = remote.lock("r").ttl(60 * SECOND).await.unwrap();
+    let mut idle = local.lock("r").into_future();
     tokio::time::timeout(SECOND, &mut idle).await.unwrap_err();
-    let next = tokio::spawn(here.lock("r").into_future());
+    let next = tokio::spawn(local.lock("r").into_future());
     sleep(10 * MS).await;
     guard.release().await;
     let start = Instant::now();
     next.await.unwrap().unwrap().release().await;
     assert!(start.elapsed() <= 2 * SECOND, "{:?}", start.elapsed());
     idle.await.unwrap().release().await;
-    nodes.assert_clean(&here).await;
+    nodes.assert_clean(&local).await;
 }
 
 #[test]
-fn a_waiter_on_a_runtime_that_ends_or_stands_still_does_not_block_another_runtime() {
-    for ends in [false, true] {
+fn waiter_on_dropped_or_idle_runtime_does_not_block_other_runtimes() {
+    for shut_down in [false, true] {
         let [first, second] = [(); 2].map(|()| {
             let mut builder = tokio::runtime::Builder::new_current_thread();
             builder.enable_time().start_paused(true).build().unwrap()
         });
         let nodes = second.block_on(async { Nodes::new(3) });
-        let (here, there) = second.block_on(async { (nodes.redlock(), nodes.redlock()) });
+        let (local, remote) = second.block_on(async { (nodes.redlock(), nodes.redlock()) });
         let guard = second
-            .block_on(there.lock("r").ttl(60 * SECOND).into_future())
+            .block_on(remote.lock("r").ttl(60 * SECOND).into_future())
             .unwrap();
-        let waiter = first.spawn(here.lock("r").into_future());
+        let waiter = first.spawn(local.lock("r").into_future());
         first.block_on(async { sleep(10 * MS).await });
         assert!(!waiter.is_finished());
-        let _standing_still = (!ends).then_some(first);
+        let _idle_runtime = (!shut_down).then_some(first);
         second.block_on(async {
             guard.release().await;
-            let timeout = if ends { SECOND } else { 30 * SECOND };
-            here.lock("r")
+            let timeout = if shut_down { SECOND } else { 30 * SECOND };
+            local
+                .lock("r")
                 .timeout(timeout)
                 .await
                 .unwrap()
@@ -115,13 +121,13 @@ fn a_waiter_on_a_runtime_that_ends_or_stands_still_does_not_block_another_runtim
     }
 }
 
-/// The background task belongs to a runtime that is not running.
+/// The release never runs, because the background task belongs to an idle runtime.
 #[test]
-fn a_release_that_is_not_executed_blocks_the_queue_only_for_a_while() {
+fn stalled_release_blocks_queue_only_temporarily() {
     let first = paused_runtime();
     let second = paused_runtime();
     let redlock = {
-        let _inside = first.enter();
+        let _enter = first.enter();
         let builder = Redlock::builder()
             .nodes(MemoryNode::cluster(3))
             .ttl(500 * MS);
@@ -141,7 +147,7 @@ fn a_release_that_is_not_executed_blocks_the_queue_only_for_a_while() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_longest_possible_timeout_works() {
+async fn timeout_accepts_duration_max() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
@@ -168,13 +174,13 @@ async fn the_longest_possible_timeout_works() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_waiter_gets_the_permit_at_whichever_await_its_owner_is_dropped() {
+async fn local_lock_handoff_is_cancel_safe() {
     for count in [1, 2, 3, 4, 5] {
         for polls in 0..12 {
             let nodes = Nodes::new(count);
             let redlock = nodes.redlock();
-            let there = nodes.redlock();
-            let guard = there.lock("r").await.unwrap();
+            let remote = nodes.redlock();
+            let guard = remote.lock("r").await.unwrap();
             for node in 0..usize::from(count) {
                 for _ in 0..30 {
                     nodes.script(node, RequestKind::Acquire, Fault::DelayReply(MS));
@@ -210,7 +216,7 @@ async fn the_next_waiter_gets_the_permit_at_whichever_await_its_owner_is_dropped
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_waiter_gets_the_permit_after_an_error() {
+async fn next_waiter_gets_local_lock_after_error() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let failed = Fault::Fail {
@@ -229,10 +235,9 @@ async fn the_next_waiter_gets_the_permit_after_an_error() {
     nodes.assert_clean(&redlock).await;
 }
 
-/// The pauses of the first task have grown to seconds, which is longer than the timeout of the
-/// second.
+/// The first task's backoff has grown to several seconds, well past the second task's timeout.
 #[tokio::test(start_paused = true)]
-async fn the_next_waiter_polls_with_its_own_pauses() {
+async fn next_waiter_does_not_inherit_backoff() {
     let nodes = Nodes::new(3);
     nodes.occupy(0..3, "r", 60 * SECOND).await;
     let lock = nodes
@@ -251,7 +256,7 @@ async fn the_next_waiter_polls_with_its_own_pauses() {
 
 /// The waiter must yield, because the holder runs on the same thread.
 #[test]
-fn a_retry_policy_without_pauses_does_not_block_the_thread() {
+fn zero_retry_delay_does_not_starve_holder() {
     /// A runtime whose expired timers are ready immediately.
     #[derive(Debug)]
     struct ImmediateTimers(TokioRuntime);
@@ -269,9 +274,9 @@ fn a_retry_policy_without_pauses_does_not_block_the_thread() {
             self.0.spawn(task)
         }
     }
-    // Wait once in the holder's own queue, and once as a separate client.
+    // Cover both a waiter in the holder's own queue and one on a separate client.
     for queued in [true, false] {
-        let (done, over) = std::sync::mpsc::channel();
+        let (done_tx, done_rx) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -284,10 +289,10 @@ fn a_retry_policy_without_pauses_does_not_block_the_thread() {
                     let builder = builder.runtime(Arc::new(ImmediateTimers(TokioRuntime::new())));
                     builder.renewal(Renewal::off()).build().unwrap()
                 };
-                let here = redlock();
-                let there = if queued { here.clone() } else { redlock() };
-                let guard = here.lock("r").await.unwrap();
-                let lock = there
+                let local = redlock();
+                let remote = if queued { local.clone() } else { redlock() };
+                let guard = local.lock("r").await.unwrap();
+                let lock = remote
                     .lock("r")
                     .retry(Retry::fixed(Duration::ZERO).unlimited());
                 let (_, next) = futures::join!(
@@ -299,9 +304,10 @@ fn a_retry_policy_without_pauses_does_not_block_the_thread() {
                 );
                 drop(next.unwrap());
             });
-            done.send(()).unwrap();
+            done_tx.send(()).unwrap();
         });
-        over.recv_timeout(60 * SECOND)
-            .expect("a waiter keeps the thread busy");
+        done_rx
+            .recv_timeout(60 * SECOND)
+            .expect("the waiter never yielded the thread");
     }
 }

@@ -1,4 +1,4 @@
-//! The lock on nodes in memory, in tokio's paused time.
+//! Tests the core lock against in-memory nodes, mostly with Tokio's clock paused.
 
 mod admin;
 mod attempts;

@@ -1,4 +1,5 @@
-//! Several resources under one lock: acquired, kept, lost and released together.
+//! Verifies, against in-memory nodes, that resources locked with `lock_all` are acquired, renewed,
+//! lost and released together.
 
 use futures::FutureExt;
 use redlock_testkit::{Fault, MemoryNode, RequestKind};
@@ -87,7 +88,7 @@ async fn waiting_for_one_resource_leaves_the_others_free() {
     nodes.occupy(0..3, "b", 300 * MS).await;
     let lock = redlock.lock_all(["a", "b", "c"]);
     assert!(lock.try_acquire().await.unwrap().is_none());
-    // Other clients can lock the free resources meanwhile.
+    // The free resources can still be locked in the meantime.
     let mut waiting = Box::pin(lock.clone().timeout(SECOND).into_future());
     assert!(waiting.as_mut().now_or_never().is_none());
     sleep(10 * MS).await;
@@ -107,7 +108,7 @@ async fn waiting_for_one_resource_leaves_the_others_free() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_is_notified_of_each_of_its_resources() {
+async fn waiter_is_notified_for_each_resource() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let other = nodes.redlock();
@@ -125,8 +126,11 @@ async fn a_waiter_is_notified_of_each_of_its_resources() {
         guard.release().await;
     }
     let guard = waiting.await.unwrap().unwrap();
-    let took = start.elapsed();
-    assert!(took < 2 * SECOND + 100 * MS, "only after {took:?}");
+    let elapsed = start.elapsed();
+    assert!(
+        elapsed < 2 * SECOND + 100 * MS,
+        "acquiring took {elapsed:?}"
+    );
     let mut calls = 0;
     for node in 0..3 {
         calls = calls.max(nodes.memory(node).calls().acquire);
@@ -138,7 +142,7 @@ async fn a_waiter_is_notified_of_each_of_its_resources() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_notifies_waiters_of_single_resources() {
+async fn release_notifies_single_resource_waiters() {
     let nodes = Nodes::new(3);
     let first = nodes.redlock();
     let second = nodes.redlock();
@@ -153,7 +157,7 @@ async fn a_release_notifies_waiters_of_single_resources() {
     let guards = futures::future::join_all(waiting).await;
     assert!(
         start.elapsed() < SECOND + 100 * MS,
-        "only after {:?}",
+        "acquiring took {:?}",
         start.elapsed()
     );
     drop(guards);
@@ -186,13 +190,13 @@ async fn losing_one_resource_loses_the_lock() {
             "{lost}"
         );
         assert!(!guard.is_valid());
-        // The nodes that refused still store the other resources, which are released too.
+        // The nodes that refused the extension still hold the other keys, which must be released.
         nodes.assert_clean(&redlock).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_resources_lost_on_different_nodes_lose_the_lock() {
+async fn losing_different_resources_on_different_nodes_causes_quorum_loss() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let lock = redlock
@@ -206,7 +210,7 @@ async fn two_resources_lost_on_different_nodes_lose_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewal_restores_a_resource_that_one_node_has_lost() {
+async fn renewal_restores_resource_lost_on_one_node() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let lock = redlock
@@ -218,10 +222,10 @@ async fn renewal_restores_a_resource_that_one_node_has_lost() {
     assert_eq!(guard.spare_nodes(), 1);
     nodes.memory(1).evict(&resource("b"));
     sleep(SECOND).await;
-    assert_eq!(guard.spare_nodes(), 1, "the key on node b is not restored");
+    assert_eq!(guard.spare_nodes(), 1, "the key on node b was not restored");
     assert_eq!(nodes.tokens("b")[1].as_ref(), Some(guard.token()));
-    // A resource that another client has acquired is not restored. The others on that node are
-    // released.
+    // A key that another client has taken isn't restored, and the lock's other keys on that node
+    // are released.
     nodes.memory(2).evict(&resource("a"));
     nodes.occupy([2], "a", 60 * SECOND).await;
     sleep(SECOND).await;
@@ -232,7 +236,7 @@ async fn renewal_restores_a_resource_that_one_node_has_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_the_guard_releases_the_rest_of_a_partly_lost_lock() {
+async fn guard_drop_releases_remaining_keys_after_partial_loss() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock_all(["a", "b", "c"]).await.unwrap();
@@ -242,11 +246,11 @@ async fn dropping_the_guard_releases_the_rest_of_a_partly_lost_lock() {
     assert_eq!(nodes.count_keys(), 9);
     drop(guard);
     nodes.assert_clean(&redlock).await;
-    assert_eq!(nodes.count_keys(), 1, "the key of the other client stays");
+    assert_eq!(nodes.count_keys(), 1, "the other client's key must remain");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_reports_a_resource_taken_by_another_client() {
+async fn release_reports_a_resource_taken_by_another_client() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock_all(["a", "b"]).await.unwrap();
@@ -264,19 +268,19 @@ async fn a_release_reports_a_resource_taken_by_another_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_of_several_resources_can_be_adopted() {
+async fn multi_resource_lease_can_be_adopted() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let other = nodes.redlock();
     let lease = redlock.lock_all(["b", "a"]).await.unwrap().into_lease();
-    let arrived = Lease::new(lease.resources(), lease.token().clone(), lease.ttl());
-    let guard = other.adopt(&arrived).await.unwrap();
+    let received = Lease::new(lease.resources(), lease.token().clone(), lease.ttl());
+    let guard = other.adopt(&received).await.unwrap();
     assert_eq!(names(&guard), ["a", "b"]);
     let lease = guard.into_lease();
     let lease = other.extend(&lease, 2 * SECOND).await.unwrap();
     assert!(other.release(&lease).await.is_released());
     assert_eq!(nodes.count_keys(), 0);
-    // If one of the two resources is lost, the lease is lost, and the other one is released.
+    // Losing either resource invalidates the lease and releases the other resource.
     let lease = redlock.lock_all(["b", "a"]).await.unwrap().into_lease();
     for node in 0..3 {
         nodes.memory(node).evict(&resource("b"));
@@ -296,7 +300,7 @@ async fn a_lease_of_several_resources_can_be_adopted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_for_two_resources_does_not_block_locks_of_one() {
+async fn multi_lock_waiter_does_not_block_single_resource_lock() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let second = redlock.lock("b").await.unwrap();
@@ -401,13 +405,13 @@ async fn invalid_resources_are_rejected_before_any_request() {
     assert_eq!(
         nodes.memory(1).calls().acquire,
         acquires + 1,
-        "only the lease was acquired"
+        "rejected locks must not reach the node"
     );
     assert_eq!(nodes.memory(1).calls().extend, 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_grant_is_released_completely() {
+async fn late_grant_is_released_for_every_resource() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.script(0, RequestKind::Acquire, Fault::DelayRequest(80 * MS));
@@ -423,7 +427,7 @@ async fn a_late_grant_is_released_completely() {
 }
 
 #[tokio::test]
-async fn the_error_names_the_node_without_support() {
+async fn error_names_node_without_multi_lock_support() {
     let plain = MemoryNode::named("plain");
     plain.disable(Capability::MultiLock);
     let redlock = Redlock::builder()

@@ -1,4 +1,4 @@
-//! Owner labels, tokens set by the caller, and key prefixes.
+//! Tests owner labels, caller-supplied tokens and key prefixes against in-memory nodes.
 
 use futures::{FutureExt, StreamExt};
 use redlocks::{
@@ -10,7 +10,7 @@ use redlocks::{
 use crate::support::{MS, Nodes, SECOND};
 
 #[tokio::test(start_paused = true)]
-async fn the_owner_is_visible_and_the_token_is_still_random() {
+async fn owner_label_is_visible_and_token_stays_random() {
     let nodes = Nodes::new(3);
     let builder = nodes
         .builder()
@@ -45,7 +45,7 @@ async fn the_owner_is_visible_and_the_token_is_still_random() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_invalid_owner_is_rejected_before_any_request() {
+async fn invalid_owner_is_rejected_before_any_request() {
     let nodes = Nodes::new(1);
     let error = nodes.builder().owner("a b").build().unwrap_err();
     let message = "the owner label \"a b\" is invalid: use 1 to 128 visible ASCII characters";
@@ -62,7 +62,7 @@ async fn an_invalid_owner_is_rejected_before_any_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn try_acquire_as_uses_the_given_token() {
+async fn try_acquire_with_token_uses_given_token() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let token = Token::from_bytes(*b"job 4711\xff").unwrap();
@@ -77,7 +77,7 @@ async fn try_acquire_as_uses_the_given_token() {
     assert_eq!(nodes.tokens("r"), vec![Some(token.clone()); 3]);
 
     let another = Token::from_bytes(*b"job 4712").unwrap();
-    // There is only one attempt, even with a timeout.
+    // Only one attempt is made, even if a timeout is set.
     let lock = redlock.lock("r").timeout(60 * SECOND);
     assert!(
         lock.try_acquire_with_token(another.clone())
@@ -99,7 +99,7 @@ async fn try_acquire_as_uses_the_given_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_prefix_is_visible_only_on_nodes() {
+async fn key_prefix_is_visible_only_on_nodes() {
     let nodes = Nodes::new(3);
     let app = nodes
         .builder()
@@ -120,7 +120,7 @@ async fn a_key_prefix_is_visible_only_on_nodes() {
     );
     let without_prefix = plain.lock("r").await.unwrap();
 
-    // Both names are the same lock.
+    // `app:r` on the plain client and `r` on the prefixed client refer to the same lock.
     let error = plain.lock("app:r").timeout(MS).await.unwrap_err();
     assert!(
         error
@@ -143,7 +143,7 @@ async fn a_key_prefix_is_visible_only_on_nodes() {
     assert!(
         listed
             .iter()
-            .all(|found| found.as_ref().unwrap().resource().as_str() == "r")
+            .all(|entry| entry.as_ref().unwrap().resource().as_str() == "r")
     );
 
     // Waiters are notified of a reset.
@@ -154,14 +154,14 @@ async fn a_key_prefix_is_visible_only_on_nodes() {
     tokio::time::sleep(10 * MS).await;
     let start = tokio::time::Instant::now();
     let removed: Vec<_> = app.reset_all("").unwrap().collect().await;
-    assert_eq!(removed.iter().filter(|one| one.is_ok()).count(), 3);
+    assert_eq!(removed.iter().filter(|entry| entry.is_ok()).count(), 3);
     let next = waiting.await.unwrap().unwrap();
     assert!(start.elapsed() < SECOND, "{:?}", start.elapsed());
     assert!(next.fence() > guard.fence());
     assert!(next.release().await.is_released());
     assert!(
         without_prefix.is_valid(),
-        "the lock without the prefix is another one"
+        "the reset must not affect the unprefixed lock"
     );
     assert_eq!(nodes.count_keys(), 3);
 

@@ -1,4 +1,4 @@
-//! Notifications wake the waiters of other clients.
+//! Verifies, against in-memory nodes, that release notifications wake other clients' waiters.
 
 use std::sync::Arc;
 
@@ -19,37 +19,37 @@ fn resource(name: &str) -> Resource {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_wakes_a_waiter_of_another_client() {
+async fn release_wakes_waiter_on_another_client() {
     let nodes = Nodes::new(3);
-    let here = nodes.redlock();
-    let there = nodes.redlock();
-    let guard = here.lock("r").await.unwrap();
+    let local = nodes.redlock();
+    let remote = nodes.redlock();
+    let guard = local.lock("r").await.unwrap();
     let start = Instant::now();
-    let waiting = tokio::spawn(async move { there.lock("r").timeout(SECOND).await });
+    let waiting = tokio::spawn(async move { remote.lock("r").timeout(SECOND).await });
     sleep(300 * MS).await;
-    // One acquire by the holder, and three by the waiter: before and after it has subscribed, and
-    // after a possible throttle interval.
+    // The holder sends one acquire and the waiter sends three: before subscribing, after
+    // subscribing, and once any throttle interval would have elapsed.
     assert_eq!(nodes.memory(0).calls().acquire, 4, "the waiter is polling");
     guard.release().await;
     let next = waiting.await.unwrap().unwrap();
     assert!(start.elapsed() < 310 * MS, "{:?}", start.elapsed());
     assert!(
         nodes.memory(0).subscription_count(&resource("r")) == 0,
-        "the subscription has not ended"
+        "the subscription is still open"
     );
     next.release().await;
-    nodes.assert_clean(&here).await;
+    nodes.assert_clean(&local).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_guard_and_a_lost_lock_wake_waiters() {
+async fn guard_drop_and_lock_loss_wake_waiters() {
     let nodes = Nodes::new(3);
-    let here = nodes.redlock();
-    let there = nodes.redlock();
-    let guard = here.lock("r").await.unwrap();
+    let local = nodes.redlock();
+    let remote = nodes.redlock();
+    let guard = local.lock("r").await.unwrap();
     let waiting = tokio::spawn({
-        let there = there.clone();
-        async move { there.lock("r").timeout(SECOND).await }
+        let remote = remote.clone();
+        async move { remote.lock("r").timeout(SECOND).await }
     });
     sleep(10 * MS).await;
     let start = Instant::now();
@@ -59,7 +59,7 @@ async fn a_dropped_guard_and_a_lost_lock_wake_waiters() {
 
     // Two nodes lose the key. The holder notices when it extends the lock, and deletes the key on
     // the third node.
-    let waiting = tokio::spawn(async move { here.lock("r").timeout(SECOND).await });
+    let waiting = tokio::spawn(async move { local.lock("r").timeout(SECOND).await });
     sleep(10 * MS).await;
     nodes.memory(0).evict(&resource("r"));
     nodes.memory(1).evict(&resource("r"));
@@ -74,25 +74,28 @@ async fn a_dropped_guard_and_a_lost_lock_wake_waiters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_notifications_a_waiter_tries_when_the_lock_expires() {
+async fn waiter_retries_at_expiry_without_notification() {
     let nodes = Nodes::new(3);
-    let here = nodes.redlock();
-    let there = nodes.redlock();
+    let local = nodes.redlock();
+    let remote = nodes.redlock();
     for node in 0..3 {
         nodes.memory(node).drop_notifications(u64::MAX);
     }
     let start = Instant::now();
-    std::mem::forget(here.lock("r").await.unwrap());
-    let guard = there.lock("r").timeout(5 * SECOND).await.unwrap();
-    let took = start.elapsed();
-    assert!(took >= SECOND && took <= SECOND + 5 * MS, "{took:?}");
+    std::mem::forget(local.lock("r").await.unwrap());
+    let guard = remote.lock("r").timeout(5 * SECOND).await.unwrap();
+    let elapsed = start.elapsed();
+    assert!(
+        elapsed >= SECOND && elapsed <= SECOND + 5 * MS,
+        "{elapsed:?}"
+    );
     assert_eq!(nodes.memory(0).calls().acquire, 5);
     guard.release().await;
 
-    // The same applies if the notification of a release is lost.
-    let guard = here.lock("r").await.unwrap();
+    // The same fallback covers a lost release notification.
+    let guard = local.lock("r").await.unwrap();
     let start = Instant::now();
-    let waiting = tokio::spawn(async move { there.lock("r").timeout(5 * SECOND).await });
+    let waiting = tokio::spawn(async move { remote.lock("r").timeout(5 * SECOND).await });
     sleep(100 * MS).await;
     guard.release().await;
     drop(waiting.await.unwrap().unwrap());
@@ -100,23 +103,23 @@ async fn without_notifications_a_waiter_tries_when_the_lock_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_and_repeated_notifications_only_cause_attempts() {
+async fn late_and_duplicate_notifications_are_harmless() {
     let nodes = Nodes::new(3);
-    let here = nodes.redlock();
-    let there = nodes.redlock();
+    let local = nodes.redlock();
+    let remote = nodes.redlock();
     for node in 0..3 {
         nodes.memory(node).duplicate_notifications(u64::MAX);
     }
     nodes.memory(2).hold_notifications();
-    let guard = here.lock("r").await.unwrap();
+    let guard = local.lock("r").await.unwrap();
     let waiting = tokio::spawn({
-        let there = there.clone();
-        async move { there.lock("r").timeout(SECOND).await }
+        let remote = remote.clone();
+        async move { remote.lock("r").timeout(SECOND).await }
     });
     sleep(10 * MS).await;
     guard.release().await;
     let guard = waiting.await.unwrap().unwrap();
-    let again = tokio::spawn(async move { here.lock("r").timeout(SECOND).await });
+    let again = tokio::spawn(async move { local.lock("r").timeout(SECOND).await });
     sleep(10 * MS).await;
     nodes.memory(2).deliver_notifications();
     sleep(100 * MS).await;
@@ -127,15 +130,15 @@ async fn late_and_repeated_notifications_only_cause_attempts() {
     drop(again.await.unwrap().unwrap());
 }
 
-/// The waiter missed the release, because it had no subscription at the time.
+/// The waiter misses the release because its subscriptions are down at the time.
 #[tokio::test(start_paused = true)]
-async fn a_waiter_tries_again_after_it_has_resubscribed() {
+async fn waiter_retries_after_resubscribing() {
     let nodes = Nodes::new(3);
-    let here = nodes.redlock();
-    let there = nodes.redlock();
-    let guard = here.lock("r").ttl(30 * SECOND).await.unwrap();
+    let local = nodes.redlock();
+    let remote = nodes.redlock();
+    let guard = local.lock("r").ttl(30 * SECOND).await.unwrap();
     let waiting = tokio::spawn(async move {
-        there
+        remote
             .lock("r")
             .retry(Retry::fixed(20 * SECOND))
             .timeout(60 * SECOND)
@@ -153,7 +156,7 @@ async fn a_waiter_tries_again_after_it_has_resubscribed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_notifications_the_retry_policy_applies_and_only_a_node_that_could_notify_warns() {
+async fn waiter_falls_back_to_polling_and_warns_only_if_notifications_are_forbidden() {
     let nodes = Nodes::new(3);
     nodes.memory(0).disable(Capability::Notifications);
     nodes.memory(1).forbid_notifications();
@@ -178,12 +181,12 @@ async fn without_notifications_the_retry_policy_applies_and_only_a_node_that_cou
         .unwrap()
         .release()
         .await;
-    let took = start.elapsed();
-    assert!(took >= 600 * MS && took <= 605 * MS, "{took:?}");
+    let elapsed = start.elapsed();
+    assert!(elapsed >= 600 * MS && elapsed <= 605 * MS, "{elapsed:?}");
     let attempts = nodes.memory(0).calls().acquire;
     assert!(
         (7..=9).contains(&attempts),
-        "{attempts} attempts in 600 ms, with pauses of 100 ms"
+        "{attempts} attempts in 600 ms with a 100 ms retry delay"
     );
     redlock
         .lock("s")
@@ -200,13 +203,13 @@ async fn without_notifications_the_retry_policy_applies_and_only_a_node_that_cou
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hanging_node_does_not_delay_waiters() {
+async fn unresponsive_node_does_not_delay_waiters() {
     let nodes = Nodes::new(5);
-    let here = nodes.redlock();
-    let there = nodes.redlock();
+    let local = nodes.redlock();
+    let remote = nodes.redlock();
     nodes.memory(3).hang();
-    let guard = here.lock("r").await.unwrap();
-    let waiting = tokio::spawn(async move { there.lock("r").timeout(SECOND).await });
+    let guard = local.lock("r").await.unwrap();
+    let waiting = tokio::spawn(async move { remote.lock("r").timeout(SECOND).await });
     sleep(20 * MS).await;
     let start = Instant::now();
     guard.release().await;
@@ -215,18 +218,18 @@ async fn a_hanging_node_does_not_delay_waiters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn names_with_pattern_characters_wake_only_their_own_waiters() {
+async fn names_with_glob_characters_wake_only_their_own_waiters() {
     let nodes = Nodes::new(3);
-    let here = nodes.redlock();
-    let there = nodes.redlock();
+    let local = nodes.redlock();
+    let remote = nodes.redlock();
     let names = ["a*", "a?", "[ab]", "{a}b", "a{", "a", "ab", "}{", "ü\0\n"];
     let mut guards = Vec::new();
     let mut waiting = Vec::new();
     for name in names {
-        guards.push(here.lock(name).await.unwrap());
-        let there = there.clone();
+        guards.push(local.lock(name).await.unwrap());
+        let remote = remote.clone();
         waiting.push(tokio::spawn(async move {
-            there.lock(name).timeout(SECOND).await
+            remote.lock(name).timeout(SECOND).await
         }));
     }
     sleep(50 * MS).await;
@@ -243,7 +246,7 @@ async fn names_with_pattern_characters_wake_only_their_own_waiters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_whose_subscriptions_fail_do_not_delay_waiters() {
+async fn failed_subscriptions_do_not_delay_waiters() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let failed = Fault::Fail {
@@ -263,7 +266,7 @@ async fn nodes_whose_subscriptions_fail_do_not_delay_waiters() {
         .timeout(SECOND)
         .await
         .unwrap();
-    let took = TokioRuntime::new().now().duration_since(start);
-    assert!(took <= 405 * MS, "{took:?}");
+    let elapsed = TokioRuntime::new().now().duration_since(start);
+    assert!(elapsed <= 405 * MS, "{elapsed:?}");
     drop(guard);
 }

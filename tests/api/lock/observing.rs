@@ -1,4 +1,4 @@
-//! Which events observers receive, in which order, and how often.
+//! Verifies which events observers receive, in what order and how often, against in-memory nodes.
 
 use std::{
     mem,
@@ -23,7 +23,7 @@ fn builder(nodes: &Nodes) -> RedlockBuilder {
     nodes.builder().ttl(SECOND).node_timeout(50 * MS)
 }
 
-fn observed(nodes: &Nodes, renewal: Renewal) -> (Redlock, Arc<EventLog>) {
+fn observed_client(nodes: &Nodes, renewal: Renewal) -> (Redlock, Arc<EventLog>) {
     let log = Arc::<EventLog>::default();
     let observer: Arc<dyn Observer> = Arc::<EventLog>::clone(&log);
     (
@@ -36,14 +36,14 @@ fn observed(nodes: &Nodes, renewal: Renewal) -> (Redlock, Arc<EventLog>) {
     )
 }
 
-fn r() -> Resource {
+fn resource() -> Resource {
     Resource::new("r").unwrap()
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquire_release_and_drop() {
+async fn acquire_release_and_drop_emit_events() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(&nodes, Renewal::off());
+    let (redlock, log) = observed_client(&nodes, Renewal::off());
     let guard = redlock.lock("r").await.unwrap();
     assert_eq!(
         log.read(),
@@ -72,18 +72,14 @@ async fn acquire_release_and_drop() {
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(log.read_all(), ["freed Released"]);
     sleep(5 * SECOND).await;
-    assert_eq!(
-        log.read_all(),
-        [""; 0],
-        "the end of the lock is reported once"
-    );
+    assert_eq!(log.read_all(), [""; 0], "no events may follow the release");
     assert_eq!(log.gauges(), (0, 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_for_another_client() {
+async fn waiting_for_another_client_emits_events() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(&nodes, Renewal::off());
+    let (redlock, log) = observed_client(&nodes, Renewal::off());
     nodes.occupy(0..3, "r", 300 * MS).await;
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
     let first_attempt = "attempted 1 contended for 300ms";
@@ -94,14 +90,14 @@ async fn waiting_for_another_client() {
 
     let start = Instant::now();
     let guard = redlock.lock("r").timeout(SECOND).await.unwrap();
-    let took = start.elapsed();
-    assert!(took >= 300 * MS, "{took:?}");
+    let elapsed = start.elapsed();
+    assert!(elapsed >= 300 * MS, "{elapsed:?}");
     let events = log.read();
     let second_attempt = "attempted 2 contended for 300ms";
     assert_eq!(
         events[..3],
         [first_attempt, "waiting", second_attempt],
-        "there must be an attempt after subscribing"
+        "expected another attempt after subscribing"
     );
     let tail: Vec<_> = events[events.len() - 3..]
         .iter()
@@ -111,8 +107,8 @@ async fn waiting_for_another_client() {
         panic!("{events:?}")
     };
     assert!(attempted.ends_with("granted"), "{events:?}");
-    assert_eq!(waited, format!("waited {took:?}"));
-    assert!(acquired.contains(&format!(" in {took:?}")), "{events:?}");
+    assert_eq!(waited, format!("waited {elapsed:?}"));
+    assert!(acquired.contains(&format!(" in {elapsed:?}")), "{events:?}");
     assert_eq!(events.iter().filter(|line| *line == "waiting").count(), 1);
     assert_eq!(log.gauges(), (1, 0));
     drop(guard);
@@ -120,9 +116,9 @@ async fn waiting_for_another_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_in_the_queue_of_this_process() {
+async fn waiting_in_local_queue_emits_events() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(&nodes, Renewal::off());
+    let (redlock, log) = observed_client(&nodes, Renewal::off());
     let guard = redlock.lock("r").await.unwrap();
     log.read();
     let lock = redlock.lock("r");
@@ -157,9 +153,9 @@ async fn waiting_in_the_queue_of_this_process() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cancelled_calls() {
+async fn cancelled_acquire_emits_events() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(&nodes, Renewal::off());
+    let (redlock, log) = observed_client(&nodes, Renewal::off());
     // Cancel the call during an attempt.
     (0..3).for_each(|node| nodes.memory(node).hang());
     let lock = redlock.lock("r");
@@ -174,7 +170,7 @@ async fn cancelled_calls() {
     );
     (0..3).for_each(|node| nodes.memory(node).resume());
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
-    // Cancel calls while they wait for another client, and while they are queued in this process.
+    // Cancel one call while it waits for another client, and one while it's in the local queue.
     nodes.occupy(0..3, "r", 10 * SECOND).await;
     let guard = redlock.lock("s").await.unwrap();
     log.read();
@@ -194,16 +190,16 @@ async fn cancelled_calls() {
         assert!(end[1].starts_with("gave up cancelled"), "{events:?}");
         assert_eq!(log.gauges(), (1, 0));
     }
-    // A future that is dropped before its first poll causes no events.
+    // A future that is never polled emits no events.
     drop(redlock.lock("r").into_future());
     assert_eq!(log.read(), [""; 0]);
     drop(guard);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_node_is_reported_once_per_call() {
+async fn failed_node_is_reported_once_per_call() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(&nodes, Renewal::off());
+    let (redlock, log) = observed_client(&nodes, Renewal::off());
     nodes.memory(1).crash();
     nodes.memory(2).crash();
     redlock.lock("r").try_acquire().await.unwrap_err();
@@ -218,9 +214,9 @@ async fn a_failed_node_is_reported_once_per_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hanging_node_is_reported_when_the_node_timeout_passes() {
+async fn unresponsive_node_is_reported_at_node_timeout() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(&nodes, Renewal::off());
+    let (redlock, log) = observed_client(&nodes, Renewal::off());
     nodes.memory(2).hang();
     let guard = redlock.lock("r").await.unwrap();
     log.read();
@@ -239,9 +235,9 @@ async fn a_hanging_node_is_reported_when_the_node_timeout_passes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn extensions_by_renewal_and_by_the_holder() {
+async fn renewal_and_manual_extension_emit_events() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(&nodes, Renewal::default());
+    let (redlock, log) = observed_client(&nodes, Renewal::default());
     let guard = redlock.lock("r").await.unwrap();
     log.read();
     guard.extend(SECOND).await.unwrap();
@@ -253,13 +249,13 @@ async fn extensions_by_renewal_and_by_the_holder() {
         events[0].starts_with("extended by renewal with 6"),
         "{events:?}"
     );
-    nodes.memory(1).evict(&r());
+    nodes.memory(1).evict(&resource());
     sleep(400 * MS).await;
     let events = log.read();
     assert_eq!(events.len(), 2, "{events:?}");
     assert!(events[0].starts_with("extended by renewal"), "{events:?}");
     assert_eq!(events[1], "restored b");
-    // Without a majority, the lock stays valid until it expires.
+    // Without a quorum, extensions fail but the lock stays valid until it expires.
     (0..2).for_each(|node| nodes.memory(node).crash());
     sleep(400 * MS).await;
     assert!(log.count("not extended by renewal") > 0);
@@ -275,11 +271,11 @@ async fn extensions_by_renewal_and_by_the_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_is_reported_once() {
+async fn loss_is_reported_once() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(&nodes, Renewal::default());
+    let (redlock, log) = observed_client(&nodes, Renewal::default());
     let guard = redlock.lock("r").await.unwrap();
-    (0..2).for_each(|node| nodes.memory(node).evict(&r()));
+    (0..2).for_each(|node| nodes.memory(node).evict(&resource()));
     guard.lost().await;
     assert_eq!(log.count("lost QuorumLost"), 1);
     guard.check().unwrap_err();
@@ -292,7 +288,7 @@ async fn a_loss_is_reported_once() {
     assert_eq!(lost.len(), 1, "{lost:?}");
     assert_eq!((log.count("released"), log.gauges()), (0, (0, 0)));
 
-    // The lock expires and its guard is dropped at the same moment.
+    // Drop a guard at the exact moment it expires.
     let lock = redlock.lock("s").renewal(Renewal::off());
     let guard = lock.clone().await.unwrap();
     log.read();
@@ -303,15 +299,15 @@ async fn a_loss_is_reported_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_loss_of_a_forgotten_guard_is_reported() {
+async fn loss_is_reported_for_leaked_guard() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(&nodes, Renewal::off());
+    let (redlock, log) = observed_client(&nodes, Renewal::off());
     mem::forget(redlock.lock("r").await.unwrap());
     log.read();
     sleep(VALIDITY - LEAD - MS).await;
     assert_eq!(log.gauges(), (1, 0));
     sleep(LEAD + MS).await;
-    assert_eq!(log.gauges(), (0, 0), "the lock has expired");
+    assert_eq!(log.gauges(), (0, 0), "the lock should have expired");
     let renewed = redlock
         .lock("s")
         .renewal(Renewal::default())
@@ -326,9 +322,9 @@ async fn the_loss_of_a_forgotten_guard_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn into_lease_and_adopt() {
+async fn into_lease_and_adopt_emit_events() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(&nodes, Renewal::off());
+    let (redlock, log) = observed_client(&nodes, Renewal::off());
     let guard = redlock.lock("r").await.unwrap();
     log.read();
     sleep(10 * MS).await;
@@ -345,9 +341,9 @@ async fn into_lease_and_adopt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reentrant_lock_is_reported_once() {
+async fn reentrant_lock_is_reported_once() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(&nodes, Renewal::off());
+    let (redlock, log) = observed_client(&nodes, Renewal::off());
     let owner = redlock.lock("r").reentrant();
     let first = owner.acquire().await.unwrap();
     let second = owner.try_acquire().await.unwrap().unwrap();
@@ -362,16 +358,16 @@ async fn a_reentrant_lock_is_reported_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn events_do_not_show_tokens() {
+async fn events_do_not_leak_tokens() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(&nodes, Renewal::default());
+    let (redlock, log) = observed_client(&nodes, Renewal::default());
     let guard = redlock.lock("r").await.unwrap();
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
     sleep(400 * MS).await;
     let token = String::from_utf8(guard.token().as_bytes().to_vec()).unwrap();
     let fingerprint = format!("{:?}", guard.token().fingerprint());
     guard.release().await;
-    let shown = log.shown().join("\n");
+    let debug_output = log.debug_output().join("\n");
     for kind in [
         "AttemptFinished",
         "Acquired",
@@ -380,37 +376,37 @@ async fn events_do_not_show_tokens() {
         "Released",
         "ReleaseFinished",
     ] {
-        assert!(shown.contains(kind), "{kind}: {shown}");
+        assert!(debug_output.contains(kind), "{kind}: {debug_output}");
     }
-    assert!(shown.contains(&fingerprint), "{shown}");
-    assert!(!shown.contains(&token), "{shown}");
+    assert!(debug_output.contains(&fingerprint), "{debug_output}");
+    assert!(!debug_output.contains(&token), "{debug_output}");
 }
 
-/// Panics at each event, after recording it.
+/// An observer that records each event and then panics.
 #[derive(Debug, Default)]
 struct PanickingObserver(EventLog);
 
-macro_rules! panics {
+macro_rules! impl_panicking_observer {
     ($($method:ident $event:ty),* $(,)?) => {
         #[deny(clippy::missing_trait_methods)]
         impl Observer for PanickingObserver {
             $(fn $method(&self, event: &$event) {
                 self.0.$method(event);
-                panic!("an observer that panics");
+                panic!("injected observer panic");
             })*
         }
     };
 }
 
-panics! {
+impl_panicking_observer! {
     event Event<'_>,
     warning Warning,
     node_failed NodeFailed<'_>,
     node_recovered NodeRecovered<'_>,
 }
 
-/// Causes all events.
-async fn cause_all_events(nodes: &Nodes, redlock: &Redlock) {
+/// Runs a scenario that triggers each kind of lock event.
+async fn trigger_all_events(nodes: &Nodes, redlock: &Redlock) {
     nodes.memory(0).forbid_notifications();
     let guard = redlock.lock("r").await.unwrap();
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
@@ -423,14 +419,14 @@ async fn cause_all_events(nodes: &Nodes, redlock: &Redlock) {
         .unwrap()
         .release()
         .await;
-    nodes.memory(1).evict(&r());
+    nodes.memory(1).evict(&resource());
     sleep(400 * MS).await;
     let guard = redlock.adopt(&guard.into_lease()).await.unwrap();
-    let unwinds = std::thread::spawn(move || {
+    let panicking_thread = std::thread::spawn(move || {
         let _guard = guard;
-        panic!("while the guard is held");
+        panic!("injected panic while holding the guard");
     });
-    unwinds.join().unwrap_err();
+    panicking_thread.join().unwrap_err();
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let guard = redlock.lock("s").await.unwrap();
     for node in 0..2 {
@@ -444,16 +440,16 @@ async fn cause_all_events(nodes: &Nodes, redlock: &Redlock) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_panicking_observer_affects_neither_locks_nor_other_observers() {
+async fn panicking_observer_affects_neither_locks_nor_other_observers() {
     let nodes = Nodes::new(3);
     let panicking = Arc::<PanickingObserver>::default();
     let log = Arc::<EventLog>::default();
     let second: Arc<dyn Observer> = Arc::<EventLog>::clone(&log);
-    let observed = builder(&nodes)
+    let with_observers = builder(&nodes)
         .observer(Arc::<PanickingObserver>::clone(&panicking))
         .observer(second);
-    let redlock = observed.build().unwrap();
-    cause_all_events(&nodes, &redlock).await;
+    let redlock = with_observers.build().unwrap();
+    trigger_all_events(&nodes, &redlock).await;
     let events = panicking.0.read_all();
     let received_by_second = log.read_all();
     assert_eq!(events, received_by_second);
@@ -482,22 +478,22 @@ async fn a_panicking_observer_affects_neither_locks_nor_other_observers() {
     assert_eq!(log.gauges(), (0, 0));
     nodes.assert_clean(&redlock).await;
 
-    // An observer causes no additional requests.
+    // Observers must not cause extra release requests.
     let releases = |nodes: &Nodes| {
         (0..3)
             .map(|node| nodes.memory(node).calls().release)
             .sum::<u64>()
     };
     let unobserved = Nodes::new(3);
-    cause_all_events(&unobserved, &builder(&unobserved).build().unwrap()).await;
+    trigger_all_events(&unobserved, &builder(&unobserved).build().unwrap()).await;
     assert_eq!(releases(&nodes), releases(&unobserved));
 }
 
-/// Runs many concurrent calls of all kinds.
+/// Runs a concurrent mix of calls that are cancelled, released, dropped or detached.
 #[tokio::test(start_paused = true)]
 async fn gauges_return_to_zero() {
     let nodes = Nodes::new(3);
-    let (redlock, log) = observed(&nodes, Renewal::default());
+    let (redlock, log) = observed_client(&nodes, Renewal::default());
     let tasks = (0..40_u32).map(|number| {
         let lock = redlock
             .lock(format!("r{}", number % 3))
@@ -545,7 +541,7 @@ async fn gauges_return_to_zero() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_wait_is_reported_every_thirty_seconds_with_the_holder() {
+async fn long_wait_is_reported_every_30_seconds_with_holder() {
     #[derive(Debug, Default)]
     struct LongWaits(Mutex<Vec<(Duration, Option<String>)>>);
 

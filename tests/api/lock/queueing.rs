@@ -1,4 +1,5 @@
-//! The queue of waiters in one process, and its fairness to other clients.
+//! Tests a client's local FIFO wait queue and its fairness to other clients, against in-memory
+//! nodes.
 
 use std::{
     sync::{
@@ -17,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use crate::support::{MS, Nodes, SECOND};
 
 #[tokio::test(start_paused = true)]
-async fn the_queue_of_one_process_is_fair_and_sends_no_additional_requests() {
+async fn local_queue_is_fifo_and_sends_no_extra_requests() {
     const TASKS: usize = 1000;
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
@@ -32,7 +33,7 @@ async fn the_queue_of_one_process_is_fair_and_sends_no_additional_requests() {
             assert!(guard.release().await.is_released());
         }
     });
-    // `join_all` polls the tasks in this order.
+    // `join_all` polls the tasks in order, which determines their places in the queue.
     join_all(tasks).await;
     assert_eq!(*order.lock().unwrap(), (0..TASKS).collect::<Vec<_>>());
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
@@ -45,13 +46,13 @@ async fn the_queue_of_one_process_is_fair_and_sends_no_additional_requests() {
     assert_eq!(
         (calls.subscribe, calls.leave_queue),
         (0, 0),
-        "waiters of one process need no subscriptions"
+        "local waiters must not need subscriptions"
     );
     nodes.assert_clean(&redlock).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cancelled_waiter_leaves_the_queue() {
+async fn cancelled_waiter_leaves_the_queue() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
@@ -80,18 +81,18 @@ async fn a_cancelled_waiter_leaves_the_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cancelled_task_of_the_holder_does_not_delay_other_clients() {
+async fn cancelled_local_waiter_does_not_delay_other_clients() {
     let nodes = Nodes::new(3);
-    let here = nodes.redlock();
-    let there = nodes.redlock();
-    let guard = here.lock("r").await.unwrap();
-    let lock = here.lock("r");
+    let local = nodes.redlock();
+    let remote = nodes.redlock();
+    let guard = local.lock("r").await.unwrap();
+    let lock = local.lock("r");
     let mut next = lock.clone().timeout(10 * SECOND).into_future().boxed();
     assert!((&mut next).now_or_never().is_none());
-    let waiting = tokio::spawn(async move { there.lock("r").timeout(10 * SECOND).await });
+    let waiting = tokio::spawn(async move { remote.lock("r").timeout(10 * SECOND).await });
     sleep(10 * MS).await;
     assert!(guard.release().await.is_released());
-    // `next` has the queue permit, but has not been polled since.
+    // `next` has been handed the local lock but hasn't been polled since.
     drop(next);
     let start = Instant::now();
     drop(waiting.await.unwrap().unwrap());
@@ -99,12 +100,12 @@ async fn a_cancelled_task_of_the_holder_does_not_delay_other_clients() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiting_process_goes_before_the_next_task_of_the_holder() {
+async fn fair_handoff_serves_remote_waiter_before_local_tasks() {
     let nodes = Nodes::new(3);
-    let here = nodes.redlock();
-    let there = nodes.redlock();
+    let local = nodes.redlock();
+    let remote = nodes.redlock();
     let holders = Arc::new(Mutex::new(Vec::new()));
-    let guard = here.lock("r").await.unwrap();
+    let guard = local.lock("r").await.unwrap();
     let acquire = |redlock: &Redlock, name: &'static str| {
         let redlock = redlock.clone();
         let holders = Arc::clone(&holders);
@@ -115,8 +116,8 @@ async fn a_waiting_process_goes_before_the_next_task_of_the_holder() {
             guard.release().await;
         })
     };
-    let mut tasks: Vec<_> = (0..8).map(|_| acquire(&here, "here")).collect();
-    tasks.push(acquire(&there, "there"));
+    let mut tasks: Vec<_> = (0..8).map(|_| acquire(&local, "here")).collect();
+    tasks.push(acquire(&remote, "there"));
     sleep(10 * MS).await;
     nodes.memory(0).reset_calls();
     guard.release().await;
@@ -127,15 +128,15 @@ async fn a_waiting_process_goes_before_the_next_task_of_the_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_acquires_in_a_loop_lets_other_clients_go_first() {
+async fn client_acquiring_in_a_loop_does_not_starve_others() {
     let nodes = Nodes::new(3);
-    let here = nodes.redlock();
-    let there = nodes.redlock();
+    let local = nodes.redlock();
+    let remote = nodes.redlock();
     let count = Arc::new(AtomicUsize::new(0));
-    let guard = here.lock("r").await.unwrap();
+    let guard = local.lock("r").await.unwrap();
     let waiting = tokio::spawn(async move {
         for _ in 0..10 {
-            let guard = there.lock("r").timeout(10 * SECOND).await.unwrap();
+            let guard = remote.lock("r").timeout(10 * SECOND).await.unwrap();
             sleep(MS).await;
             guard.release().await;
         }
@@ -146,7 +147,7 @@ async fn a_client_that_acquires_in_a_loop_lets_other_clients_go_first() {
             sleep(5 * MS).await;
             guard.release().await;
             loop {
-                let guard = here.lock("r").timeout(10 * SECOND).await.unwrap();
+                let guard = local.lock("r").timeout(10 * SECOND).await.unwrap();
                 count.fetch_add(1, Ordering::Relaxed);
                 sleep(MS).await;
                 guard.release().await;
@@ -156,20 +157,24 @@ async fn a_client_that_acquires_in_a_loop_lets_other_clients_go_first() {
     waiting.await.unwrap();
     looping.abort();
     let count = count.load(Ordering::Relaxed);
-    assert!((5..=20).contains(&count), "{count} to 10");
+    assert!(
+        (5..=20).contains(&count),
+        "the looping client acquired {count} times to the other client's 10"
+    );
 }
 
-/// The first refusal already decides the attempt, but does not show that one client holds the lock.
+/// The first refusal decides the attempt, but it takes both to show that a single client holds the
+/// lock.
 #[tokio::test(start_paused = true)]
-async fn with_two_nodes_an_attempt_waits_for_both_to_find_the_holder() {
+async fn two_node_attempt_awaits_both_replies_to_identify_holder() {
     let nodes = Nodes::new(2);
     for (node, delay) in nodes.0.iter().zip([4 * MS, 5 * MS]) {
         node.set_rule(move |_, _| Fault::DelayReply(delay));
     }
-    let here = nodes.redlock();
-    let there = nodes.redlock();
-    let guard = here.lock("r").ttl(20 * SECOND).await.unwrap();
-    let waiting = tokio::spawn(async move { there.lock("r").timeout(10 * SECOND).await });
+    let local = nodes.redlock();
+    let remote = nodes.redlock();
+    let guard = local.lock("r").ttl(20 * SECOND).await.unwrap();
+    let waiting = tokio::spawn(async move { remote.lock("r").timeout(10 * SECOND).await });
     sleep(4 * SECOND).await;
     assert_eq!(
         nodes.memory(0).calls().acquire,
@@ -181,7 +186,7 @@ async fn with_two_nodes_an_attempt_waits_for_both_to_find_the_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_timeout_can_end_in_the_queue() {
+async fn timeout_applies_while_queued() {
     let nodes = Nodes::new(3);
     let redlock = nodes.builder().anonymous().build().unwrap();
     let _guard = redlock.lock("r").ttl(60 * SECOND).await.unwrap();
@@ -202,7 +207,7 @@ async fn a_timeout_can_end_in_the_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forgotten_guard_blocks_the_queue_until_it_expires() {
+async fn leaked_guard_blocks_queue_only_until_expiry() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     std::mem::forget(redlock.lock("r").await.unwrap());
@@ -214,7 +219,7 @@ async fn a_forgotten_guard_blocks_the_queue_until_it_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn releasing_a_lease_wakes_waiters_of_the_same_process() {
+async fn lease_release_wakes_local_waiters() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let lease = redlock.lock("r").await.unwrap().into_lease();
@@ -230,7 +235,7 @@ async fn releasing_a_lease_wakes_waiters_of_the_same_process() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cancelled_release_still_wakes_the_next_waiter() {
+async fn cancelled_release_still_wakes_the_next_waiter() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for polls in 0..2 {
@@ -254,7 +259,7 @@ async fn a_cancelled_release_still_wakes_the_next_waiter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reentrant_owner_does_not_wait_in_the_queue() {
+async fn reentrant_acquire_bypasses_queue() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let owner = redlock.lock("r").reentrant();
@@ -272,7 +277,7 @@ async fn a_reentrant_owner_does_not_wait_in_the_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tasks_of_one_reentrant_owner_wait_together() {
+async fn tasks_sharing_reentrant_lock_acquire_together() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
@@ -300,18 +305,18 @@ async fn tasks_of_one_reentrant_owner_wait_together() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_that_split_the_votes_retry_soon() {
+async fn clients_retry_promptly_after_split_vote() {
     let nodes = Nodes::new(3);
     let redlocks: Vec<_> = (0..6).map(|_| nodes.redlock()).collect();
     for node in 0..3_usize {
         for (client, _) in redlocks.iter().enumerate() {
             // Each client reaches a different node first.
-            let by = if client % 3 == node {
+            let delay = if client % 3 == node {
                 Duration::ZERO
             } else {
                 MS
             };
-            nodes.script(node, RequestKind::Acquire, Fault::DelayRequest(by));
+            nodes.script(node, RequestKind::Acquire, Fault::DelayRequest(delay));
         }
     }
     let start = Instant::now();

@@ -1,4 +1,4 @@
-//! Races that involve releasing, detaching or renewing a lock.
+//! Tests races between releasing, detaching and renewing a lock, against in-memory nodes.
 
 use std::{
     sync::{Arc, Mutex, PoisonError, mpsc},
@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use crate::support::{MS, Nodes, SECOND, paused_runtime};
 
-fn renewed(nodes: &Nodes) -> Redlock {
+fn renewing_client(nodes: &Nodes) -> Redlock {
     nodes
         .builder()
         .ttl(SECOND)
@@ -50,9 +50,9 @@ impl Runtime for DropsGuardOnSleep {
     }
 }
 
-/// The first call of `lost` sees that the lock is held, and then creates its timer.
+/// The guard is dropped after `lost` sees that the lock is held, but before it has a timer.
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_ends_during_the_first_call_of_lost_is_reported() {
+async fn release_during_first_poll_of_lost_is_not_missed() {
     let nodes = Nodes::new(3);
     let runtime = Arc::new(DropsGuardOnSleep::default());
     let redlock = nodes.builder().ttl(60 * SECOND).renewal(Renewal::off());
@@ -66,7 +66,7 @@ async fn a_lock_that_ends_during_the_first_call_of_lost_is_reported() {
     assert_eq!(
         loss.lost().now_or_never(),
         Some(None),
-        "the end of the lock was missed"
+        "the loss signal missed the release"
     );
     assert!(
         runtime.guard.lock().unwrap().is_none(),
@@ -74,19 +74,19 @@ async fn a_lock_that_ends_during_the_first_call_of_lost_is_reported() {
     );
 }
 
-/// More renewals are due than may run at the same time, and the other locks are detached first.
+/// More renewals are due than can run concurrently, so some locks are detached while still queued.
 #[tokio::test(start_paused = true)]
-async fn a_lock_detached_while_it_waits_for_renewal_is_not_released() {
+async fn lock_detached_while_queued_for_renewal_is_not_released() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let mut guards = Vec::new();
     for number in 0..300 {
-        // This node answers after the lock has been detached.
+        // This node doesn't respond until the lock has been detached.
         nodes.script(2, RequestKind::Acquire, Fault::DelayReply(800 * MS));
         guards.push(redlock.lock(format!("r{number}")).await.unwrap());
     }
     (0..2).for_each(|node| nodes.memory(node).hang());
-    // Now some renewals are in progress, and the others are queued.
+    // Wait until some renewals are in flight and the rest are queued.
     sleep(SECOND / 3).await;
     let losses: Vec<_> = guards.iter().map(Guard::loss_signal).collect();
     let leases: Vec<_> = guards.into_iter().map(Guard::into_lease).collect();
@@ -109,16 +109,16 @@ async fn a_lock_detached_while_it_waits_for_renewal_is_not_released() {
     drop(leases);
 }
 
-/// A waker that panics, like that of an executor that has ended.
+/// A waker that panics, as it might after its executor has shut down.
 struct PanickingWaker;
 
 impl Wake for PanickingWaker {
     fn wake(self: Arc<Self>) {
-        panic!("the executor has ended");
+        panic!("the executor has shut down");
     }
 }
 
-/// A waker that drops its task, like that of an executor that is shutting down.
+/// A waker that drops its task, as it might while its executor is shutting down.
 struct DroppingWaker(Mutex<Option<BoxFuture<'static, ()>>>);
 
 impl Wake for DroppingWaker {
@@ -135,11 +135,11 @@ fn run_with_timeout<T: Send + 'static>(
     thread::spawn(move || done.send(work()));
     result
         .recv_timeout(timeout)
-        .expect("the test hangs or has panicked")
+        .expect("the test hung or panicked")
 }
 
 #[test]
-fn a_waker_called_at_the_end_of_a_lock_may_drop_other_waiting_tasks() {
+fn loss_signal_waker_can_drop_its_task_without_deadlock() {
     run_with_timeout(30 * SECOND, || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
@@ -147,7 +147,7 @@ fn a_waker_called_at_the_end_of_a_lock_may_drop_other_waiting_tasks() {
             .unwrap();
         runtime.block_on(async {
             let nodes = Nodes::new(3);
-            let guard = renewed(&nodes).lock("r").await.unwrap();
+            let guard = renewing_client(&nodes).lock("r").await.unwrap();
             let mut wakers = Vec::new();
             for _ in 0..3 {
                 let loss = guard.loss_signal();
@@ -168,12 +168,12 @@ fn a_waker_called_at_the_end_of_a_lock_may_drop_other_waiting_tasks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_panicking_waker_does_not_affect_other_locks_and_tasks() {
+async fn panicking_waker_does_not_affect_other_locks_and_tasks() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let kept = redlock.lock("kept").await.unwrap();
-    let ends = redlock.lock("ends").await.unwrap();
-    let loss = ends.loss_signal();
+    let evicted = redlock.lock("ends").await.unwrap();
+    let loss = evicted.loss_signal();
     let mut waiting = async move { loss.lost().await }.map(drop).boxed();
     let waker = Waker::from(Arc::new(PanickingWaker));
     assert!(
@@ -182,19 +182,19 @@ async fn a_panicking_waker_does_not_affect_other_locks_and_tasks() {
             .is_pending()
     );
     // The loss must be reported by the next renewal, not by a waiting task's timer.
-    (0..2).for_each(|node| nodes.memory(node).evict(ends.resource()));
-    let loss = ends.loss_signal();
+    (0..2).for_each(|node| nodes.memory(node).evict(evicted.resource()));
+    let loss = evicted.loss_signal();
     let reported = tokio::spawn(async move { loss.lost().await });
     assert_eq!(reported.await.unwrap(), Some(LossReason::QuorumLost));
     drop(waiting);
     sleep(10 * SECOND).await;
-    assert!(kept.is_valid(), "it is no longer renewed");
-    assert_eq!(nodes.count_keys(), 3, "the lost one has not been released");
+    assert!(kept.is_valid(), "renewal stopped for the unrelated lock");
+    assert_eq!(nodes.count_keys(), 3, "the lost lock was not released");
 }
 
-/// The nodes answer immediately, so waiting for them never makes the renewal task yield.
+/// The nodes respond immediately, so awaiting them never makes the renewal task yield.
 #[test]
-fn renewals_that_are_always_due_do_not_block_the_thread() {
+fn continuous_renewal_does_not_starve_other_tasks() {
     run_with_timeout(60 * SECOND, || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
@@ -218,9 +218,9 @@ fn renewals_that_are_always_due_do_not_block_the_thread() {
     });
 }
 
-/// Locks that are renewed constantly, while their holders extend, release, drop and detach them.
+/// Renews locks continuously while their holders extend, release, drop and detach them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
+async fn concurrent_renewals_neither_lose_locks_nor_leak_keys() {
     let nodes = Nodes::new(3);
     let builder = nodes.builder().ttl(60 * SECOND).node_timeout(20 * SECOND);
     let redlock = builder
@@ -245,19 +245,18 @@ async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
                     })
                 });
                 if round % 3 == 0 {
-                    // The result may be `Unavailable`, if a renewal that started later has replaced
-                    // the extension.
+                    // This can return `Unavailable` if a later renewal supersedes the extension.
                     let extended = guard.extend(60 * SECOND).await;
                     assert!(
                         !matches!(extended, Err(redlocks::Error::Lost { .. })),
                         "{extended:?}"
                     );
                 }
-                // In some rounds the lock is renewed a few times.
+                // In some rounds, hold the lock through a few renewals.
                 let renewals = if round % 7 == 0 { 3 } else { 0 };
                 for _ in 0..renewals {
-                    let end = guard.lease().valid_until();
-                    while guard.lease().valid_until() == end {
+                    let expiry = guard.lease().valid_until();
+                    while guard.lease().valid_until() == expiry {
                         guard.check().unwrap();
                         sleep(MS).await;
                     }
@@ -288,7 +287,7 @@ async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
     // Calls to `extend` and `adopt` account for 1400 extensions. The rest are renewals.
     assert!(
         extended > 2400,
-        "only {extended} extensions, so there were too few renewals"
+        "too few renewals: only {extended} extensions in total"
     );
     sleep(50 * MS).await;
     assert_eq!(
@@ -307,9 +306,9 @@ async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
     }
 }
 
-/// The first runtime ends during a renewal.
+/// The first runtime shuts down while a renewal is in flight.
 #[test]
-fn a_lock_is_renewed_on_the_next_runtime() {
+fn renewal_resumes_on_next_runtime() {
     let first = paused_runtime();
     let second = paused_runtime();
     let (nodes, redlock, guard) = first.block_on(async {
@@ -323,22 +322,22 @@ fn a_lock_is_renewed_on_the_next_runtime() {
     });
     drop(first);
     second.block_on(async {
-        // Catch up: the second runtime's clock stood still while the first runtime was running.
+        // Catch up, since this runtime's clock didn't advance while the first one was running.
         sleep(200 * MS).await;
         (0..3).for_each(|node| nodes.memory(node).resume());
         let other = redlock.lock("other").await.unwrap();
         sleep(4 * SECOND).await;
         assert!(other.is_valid());
-        assert!(guard.is_valid(), "it was not renewed");
+        assert!(guard.is_valid(), "the lock was not renewed");
     });
 }
 
-/// The nodes are slow, and far more renewals are due than may run at the same time.
+/// The nodes are slow, and far more renewals are due than can run concurrently.
 #[tokio::test(start_paused = true)]
 #[ignore = "slow"]
-async fn the_lock_that_expires_first_is_renewed_first() {
+async fn renewal_prioritizes_earliest_expiry() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let mut others = Vec::new();
     for number in 0..4000 {
         let lock = redlock.lock(format!("other{number}")).ttl(60 * SECOND);
@@ -354,7 +353,7 @@ async fn the_lock_that_expires_first_is_renewed_first() {
     sleep(2 * SECOND).await;
     assert!(
         urgent.is_valid(),
-        "it was renewed after locks that expire later"
+        "the urgent lock was queued behind locks that expire later"
     );
     assert!(others.iter().all(Guard::is_valid));
 }

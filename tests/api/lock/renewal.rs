@@ -1,4 +1,4 @@
-//! Automatic renewal, and how a loss is reported.
+//! Tests automatic renewal and loss reporting against in-memory nodes.
 
 use std::{
     sync::{
@@ -20,11 +20,11 @@ use tokio::time::{Instant, advance, sleep};
 
 use crate::support::{LEAD, MS, Nodes, SECOND, VALIDITY, paused_runtime};
 
-fn r() -> Resource {
+fn resource() -> Resource {
     Resource::new("r").unwrap()
 }
 
-fn renewed(nodes: &Nodes) -> Redlock {
+fn renewing_client(nodes: &Nodes) -> Redlock {
     nodes
         .builder()
         .ttl(SECOND)
@@ -34,9 +34,9 @@ fn renewed(nodes: &Nodes) -> Redlock {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_renewed_while_its_guard_exists() {
+async fn lock_is_renewed_while_its_guard_exists() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let guard = redlock.lock("r").await.unwrap();
     for _ in 0..600 {
         sleep(100 * MS).await;
@@ -46,7 +46,7 @@ async fn a_lock_is_renewed_while_its_guard_exists() {
     let renewals = nodes.memory(0).calls().extend;
     assert!(
         (180..=200).contains(&renewals),
-        "{renewals} in a minute at a third of a second"
+        "{renewals} renewals in a minute, expected about three per second"
     );
     assert!(guard.release().await.is_released());
     nodes.assert_clean(&redlock).await;
@@ -58,12 +58,12 @@ async fn a_lock_is_renewed_while_its_guard_exists() {
     );
 }
 
-/// The background task sleeps for a second. The new locks are due before, at and after the end of
-/// that sleep.
+/// The background task sleeps for a second, and the new locks come due before, as and after it
+/// wakes.
 #[tokio::test(start_paused = true)]
-async fn locks_that_are_acquired_while_the_renewal_task_sleeps_are_renewed() {
+async fn locks_acquired_while_renewal_task_sleeps_are_renewed() {
     let nodes = Nodes::new(1);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let mut guards = vec![redlock.lock("long").ttl(3600 * SECOND).await.unwrap()];
     for tenths in (2..60).rev() {
         sleep(MS).await;
@@ -77,7 +77,7 @@ async fn locks_that_are_acquired_while_the_renewal_task_sleeps_are_renewed() {
 }
 
 #[test]
-fn a_lock_is_renewed_if_the_runtime_of_the_renewal_task_ends_during_its_attempt() {
+fn renewal_survives_runtime_shutdown_during_acquire() {
     let first = paused_runtime();
     let second = paused_runtime();
     let nodes = first.block_on(async { Nodes::new(1) });
@@ -107,14 +107,14 @@ fn a_lock_is_renewed_if_the_runtime_of_the_renewal_task_ends_during_its_attempt(
         nodes.memory(0).resume();
         let guard = attempt.await.unwrap();
         sleep(7200 * SECOND).await;
-        assert!(guard.is_valid(), "it was not renewed");
+        assert!(guard.is_valid(), "the lock was not renewed");
     });
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_without_renewal_expires() {
+async fn lock_without_renewal_expires() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let guard = redlock.lock("r").renewal(Renewal::off()).await.unwrap();
     let start = Instant::now();
     assert_eq!(guard.lost().await, LossReason::Expired);
@@ -124,9 +124,9 @@ async fn a_lock_without_renewal_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_renewed_while_a_minority_hangs() {
+async fn renewal_tolerates_unresponsive_minority() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let guard = redlock.lock("r").await.unwrap();
     nodes.memory(2).hang();
     let kept = tokio::time::timeout(60 * SECOND, guard.lost()).await;
@@ -135,27 +135,31 @@ async fn a_lock_is_renewed_while_a_minority_hangs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_all_nodes_hang_the_loss_is_reported_before_the_validity_ends() {
+async fn loss_is_reported_before_expiry_when_all_nodes_are_unresponsive() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let guard = redlock.lock("r").await.unwrap();
     let loss = guard.loss_signal();
     let reported = tokio::spawn(async move { (loss.lost().await, Instant::now()) });
     sleep(2 * SECOND).await;
-    let end = Instant::now() + guard.remaining();
+    let expiry = Instant::now() + guard.remaining();
     (0..3).for_each(|node| nodes.memory(node).hang());
     assert_eq!(guard.lost().await, LossReason::Expired);
-    assert!(Instant::now() <= end, "{:?} late", Instant::now() - end);
-    let (reason, at) = reported.await.unwrap();
+    assert!(
+        Instant::now() <= expiry,
+        "{:?} late",
+        Instant::now() - expiry
+    );
+    let (reason, reported_at) = reported.await.unwrap();
     assert_eq!(reason, Some(LossReason::Expired));
-    assert!(at <= end);
+    assert!(reported_at <= expiry);
     assert!(matches!(guard.check(), Err(Error::Lost { .. })));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_renewal_is_retried_and_does_not_change_the_lock() {
+async fn failed_renewal_is_retried_and_leaves_lock_unchanged() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let guard = redlock.lock("r").await.unwrap();
     (0..3).for_each(|node| nodes.memory(node).hang());
     sleep(VALIDITY * 3 / 4).await;
@@ -170,12 +174,12 @@ async fn a_failed_renewal_is_retried_and_does_not_change_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_renewal_notices_a_majority_without_the_key() {
+async fn next_renewal_detects_quorum_loss() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let guard = redlock.lock("r").await.unwrap();
     let loss = guard.loss_signal();
-    (0..2).for_each(|node| nodes.memory(node).evict(&r()));
+    (0..2).for_each(|node| nodes.memory(node).evict(&resource()));
     let start = Instant::now();
     assert_eq!(loss.lost().await, Some(LossReason::QuorumLost));
     assert!(start.elapsed() <= SECOND / 3 + MS);
@@ -184,13 +188,13 @@ async fn the_next_renewal_notices_a_majority_without_the_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewal_restores_keys_that_nodes_have_lost() {
+async fn renewal_restores_evicted_keys() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let guard = redlock.lock("r").await.unwrap();
     assert_eq!(guard.spare_nodes(), 1);
     for round in 0..12 {
-        nodes.memory(round % 3).evict(&r());
+        nodes.memory(round % 3).evict(&resource());
         // One renewal restores the key, and the next confirms it. Each timer can be a millisecond
         // late.
         sleep(2 * (SECOND / 3 + MS)).await;
@@ -203,11 +207,11 @@ async fn renewal_restores_keys_that_nodes_have_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_restored_during_the_release_is_removed() {
+async fn key_restored_during_the_release_is_removed() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let guard = redlock.lock("r").await.unwrap();
-    nodes.memory(2).evict(&r());
+    nodes.memory(2).evict(&resource());
     nodes.script(2, RequestKind::Acquire, Fault::DelayRequest(500 * MS));
     sleep(SECOND / 2).await;
     assert!(guard.release().await.is_released());
@@ -215,7 +219,7 @@ async fn a_key_restored_during_the_release_is_removed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_has_no_maximum_hold_time_by_default() {
+async fn max_hold_is_unlimited_by_default() {
     const HOUR: Duration = Duration::from_secs(3600);
     let nodes = Nodes::new(3);
     let redlock = nodes.builder().ttl(HOUR).build().unwrap();
@@ -226,9 +230,9 @@ async fn a_lock_has_no_maximum_hold_time_by_default() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_lost_at_its_maximum_hold_time() {
+async fn lock_is_lost_at_max_hold() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let start = Instant::now();
     let guard = redlock.lock("r").max_hold(5 * SECOND).await.unwrap();
     assert_eq!(guard.lost().await, LossReason::MaxHoldExceeded);
@@ -245,7 +249,7 @@ async fn a_lock_is_lost_at_its_maximum_hold_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_store_the_key_during_the_grace_but_the_holder_has_lost_it() {
+async fn keys_outlive_lost_guard_by_grace_period() {
     let nodes = Nodes::new(3);
     let builder = nodes
         .builder()
@@ -262,21 +266,21 @@ async fn nodes_store_the_key_during_the_grace_but_the_holder_has_lost_it() {
     guard.lost().await;
     let lost_at = Instant::now();
     drop(guard);
-    // The nodes grant the lock to the next client only after the grace.
+    // The next acquire can't succeed until the grace period has elapsed.
     (0..3).for_each(|node| nodes.memory(node).resume());
     let next = redlock.lock("r").timeout(10 * SECOND).await.unwrap();
     assert!(
         lost_at.elapsed() >= 2 * SECOND,
-        "after {:?}",
+        "reacquired after only {:?}",
         lost_at.elapsed()
     );
     drop(next);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_kept_for_its_minimum_hold_time() {
+async fn release_is_deferred_until_min_hold() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let lock = redlock.lock("r").min_hold(800 * MS);
     let start = Instant::now();
     let guard = lock.clone().await.unwrap();
@@ -293,7 +297,8 @@ async fn a_lock_is_kept_for_its_minimum_hold_time() {
     assert_eq!(nodes.count_keys(), 0);
     assert_eq!(start.elapsed(), 800 * MS);
 
-    // The same applies to a dropped guard. A longer job releases the lock immediately.
+    // Dropping the guard also defers the release, whereas a job that outlasts the minimum hold time
+    // releases immediately.
     drop(lock.clone().await.unwrap());
     sleep(799 * MS).await;
     assert_eq!(nodes.count_keys(), 3);
@@ -304,10 +309,10 @@ async fn a_lock_is_kept_for_its_minimum_hold_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_detached_lock_is_neither_released_nor_reported_as_lost() {
+async fn detached_lock_is_neither_released_nor_reported_as_lost() {
     let nodes = Nodes::new(3);
-    let first = renewed(&nodes);
-    let second = renewed(&nodes);
+    let first = renewing_client(&nodes);
+    let second = renewing_client(&nodes);
     let guard = first.lock("r").await.unwrap();
     let loss = guard.loss_signal();
     let lease = guard.into_lease();
@@ -315,16 +320,16 @@ async fn a_detached_lock_is_neither_released_nor_reported_as_lost() {
     let adopted = second.adopt(&lease).await.unwrap();
     drop(first);
     sleep(30 * SECOND).await;
-    assert!(adopted.is_valid(), "it is no longer renewed");
+    assert!(adopted.is_valid(), "the adopted lock was not renewed");
     assert_eq!(loss.reason(), None);
     assert!(adopted.release().await.is_released());
     nodes.assert_clean(&second).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_signal_outlives_its_guard_and_ignores_a_release() {
+async fn loss_signal_outlives_its_guard_and_ignores_a_release() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let guard = redlock.lock("r").await.unwrap();
     let loss = guard.loss_signal();
     let waiting = tokio::spawn({
@@ -340,20 +345,20 @@ async fn a_loss_signal_outlives_its_guard_and_ignores_a_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_renews_the_lock_and_drops_the_body_when_it_is_lost() {
+async fn run_renews_lock_and_cancels_closure_on_loss() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let done = redlock
         .lock("r")
         .run(async |_| sleep(20 * SECOND).await)
         .await;
     done.unwrap();
     let start = Instant::now();
-    let nodes_of = &nodes;
+    let nodes_ref = &nodes;
     let lock = redlock.lock("r");
     let lost = lock.run(async |_| {
         sleep(5 * SECOND).await;
-        (0..3).for_each(|node| nodes_of.memory(node).evict(&r()));
+        (0..3).for_each(|node| nodes_ref.memory(node).evict(&resource()));
         sleep(20 * SECOND).await;
     });
     let lost = lost.await.unwrap_err();
@@ -373,7 +378,7 @@ async fn run_renews_the_lock_and_drops_the_body_when_it_is_lost() {
 #[tokio::test(start_paused = true)]
 async fn manual_extensions_and_renewals_do_not_conflict() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let guard = redlock.lock("r").await.unwrap();
     for _ in 0..50 {
         guard.extend(2 * SECOND).await.unwrap();
@@ -394,7 +399,7 @@ async fn manual_extensions_and_renewals_do_not_conflict() {
 #[ignore = "slow"]
 async fn one_task_renews_all_locks() {
     let nodes = Nodes::new(3);
-    let redlock = renewed(&nodes);
+    let redlock = renewing_client(&nodes);
     let before = tokio::runtime::Handle::current()
         .metrics()
         .num_alive_tasks();
@@ -408,46 +413,52 @@ async fn one_task_renews_all_locks() {
         .metrics()
         .num_alive_tasks()
         - before;
-    assert!(tasks <= 2, "{tasks} tasks: one renews, one cleans up");
+    assert!(
+        tasks <= 2,
+        "{tasks} tasks, expected at most one each for renewal and cleanup"
+    );
     drop(guards);
     nodes.assert_clean(&redlock).await;
     drop(redlock);
     sleep(5 * SECOND).await;
-    let left = tokio::runtime::Handle::current()
+    let after = tokio::runtime::Handle::current()
         .metrics()
         .num_alive_tasks();
-    assert_eq!(left, before, "a task outlives its redlock");
+    assert_eq!(after, before, "a background task outlived its client");
 }
 
 #[test]
-fn contradictory_settings_are_rejected_with_both_values() {
+fn conflicting_settings_error_includes_both_values() {
     let builder = || Nodes::new(3).builder().ttl(SECOND).node_timeout(50 * MS);
-    let refused = |result: Result<Redlock, Error>| result.unwrap_err().to_string();
+    let error_message = |result: Result<Redlock, Error>| result.unwrap_err().to_string();
     assert_eq!(
-        refused(builder().renewal(Renewal::every(940 * MS)).build()),
+        error_message(builder().renewal(Renewal::every(940 * MS)).build()),
         "the renewal interval (940ms) plus the node timeout (50ms) must be less than the lock's \
          validity (988ms): renew more often or increase the TTL"
     );
     assert_eq!(
-        refused(builder().renewal(Renewal::every(Duration::ZERO)).build()),
+        error_message(builder().renewal(Renewal::every(Duration::ZERO)).build()),
         "the renewal interval cannot be zero: increase it or disable renewal"
     );
     assert_eq!(
-        refused(builder().max_hold(999 * MS).build()),
+        error_message(builder().max_hold(999 * MS).build()),
         "the maximum hold time (999ms) must be at least the TTL (1s)"
     );
-    let refused = refused(builder().grace(Duration::MAX).build());
+    let error_message = error_message(builder().grace(Duration::MAX).build());
     assert!(
-        refused.starts_with("the TTL (1s) plus the grace period "),
-        "{refused}"
+        error_message.starts_with("the TTL (1s) plus the grace period "),
+        "{error_message}"
     );
-    assert!(refused.contains(" must not exceed "), "{refused}");
+    assert!(
+        error_message.contains(" must not exceed "),
+        "{error_message}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_minimum_hold_time_above_the_ttl_is_rejected_before_any_request() {
+async fn min_hold_above_ttl_is_rejected_before_any_request() {
     let nodes = Nodes::new(3);
-    let lock = renewed(&nodes).lock("r").min_hold(1001 * MS);
+    let lock = renewing_client(&nodes).lock("r").min_hold(1001 * MS);
     let error = lock.clone().await.unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -460,17 +471,17 @@ async fn a_minimum_hold_time_above_the_ttl_is_rejected_before_any_request() {
 #[derive(Debug, Default)]
 struct SuspendableRuntime {
     timers: TokioRuntime,
-    millis: AtomicU64,
+    suspended_ms: AtomicU64,
 }
 
 impl SuspendableRuntime {
-    fn suspend(&self, by: Duration) {
-        let millis = u64::try_from(by.as_millis()).unwrap();
-        self.millis.fetch_add(millis, Ordering::SeqCst);
+    fn suspend(&self, duration: Duration) {
+        let suspended_ms = u64::try_from(duration.as_millis()).unwrap();
+        self.suspended_ms.fetch_add(suspended_ms, Ordering::SeqCst);
     }
 
     fn suspended(&self) -> Duration {
-        Duration::from_millis(self.millis.load(Ordering::SeqCst))
+        Duration::from_millis(self.suspended_ms.load(Ordering::SeqCst))
     }
 }
 
@@ -490,7 +501,7 @@ impl Runtime for SuspendableRuntime {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_expires_during_a_suspension_is_reported_soon_after_it() {
+async fn expiry_during_system_suspend_is_reported_soon_after_resume() {
     let nodes = Nodes::new(3);
     let machine = Arc::new(SuspendableRuntime::default());
     let runtime: Arc<dyn Runtime> = Arc::<SuspendableRuntime>::clone(&machine);
@@ -504,19 +515,19 @@ async fn a_lock_that_expires_during_a_suspension_is_reported_soon_after_it() {
     assert!(!guard.is_valid());
     assert_eq!(guard.remaining(), Duration::ZERO);
     let resumed = Instant::now();
-    let (reason, at) = reported.await.unwrap();
+    let (reason, reported_at) = reported.await.unwrap();
     assert_eq!(reason, Some(LossReason::Expired));
-    // A timer set before the suspension would have slept for another fifty seconds.
+    // A timer set before the suspend would have slept for another 50 seconds.
     assert!(
-        at - resumed <= SECOND,
+        reported_at - resumed <= SECOND,
         "{:?} after the machine woke up",
-        at - resumed
+        reported_at - resumed
     );
 }
 
-/// The clocks of two runtimes in one process may differ.
+/// Two runtimes in the same process can have different clocks.
 #[tokio::test(start_paused = true)]
-async fn a_lease_with_the_end_of_another_clock_is_valid_for_its_ttl_at_most() {
+async fn lease_from_another_clock_is_valid_for_at_most_its_ttl() {
     let nodes = Nodes::new(3);
     let machine = Arc::new(SuspendableRuntime::default());
     machine.suspend(3600 * SECOND);
@@ -529,7 +540,7 @@ async fn a_lease_with_the_end_of_another_clock_is_valid_for_its_ttl_at_most() {
     assert_eq!(
         extended.valid_until(),
         lease.valid_until(),
-        "a shorter extension must not change the end"
+        "a shorter extension must not change the expiry"
     );
     let adopted = first.adopt(&lease).await.unwrap();
     assert_eq!(adopted.remaining(), VALIDITY);
@@ -542,13 +553,13 @@ struct PanickingRandom(AtomicBool);
 
 impl Random for PanickingRandom {
     fn fill(&self, bytes: &mut [u8]) -> Result<(), RandomError> {
-        assert!(!self.0.load(Ordering::SeqCst), "the random source panics");
+        assert!(!self.0.load(Ordering::SeqCst), "injected RNG panic");
         OsRandom.fill(bytes)
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_panic_during_renewal_does_not_end_any_lock() {
+async fn locks_survive_panic_during_renewal() {
     let nodes = Nodes::new(3);
     let random_source = Arc::new(PanickingRandom::default());
     let random: Arc<dyn Random> = Arc::<PanickingRandom>::clone(&random_source);
@@ -572,13 +583,13 @@ async fn a_panic_during_renewal_does_not_end_any_lock() {
     sleep(10 * SECOND).await;
     assert!(
         guards.iter().all(redlocks::Guard::is_valid),
-        "the locks are no longer renewed"
+        "renewal stopped after the panic"
     );
 }
 
-/// The loss is reported a little early, but a synchronous step may rely on the whole validity.
+/// The loss is reported slightly early, but synchronous code may rely on the full validity period.
 #[tokio::test(start_paused = true)]
-async fn no_other_client_gets_a_lock_before_the_end_of_its_validity() {
+async fn mutual_exclusion_holds_for_full_validity() {
     let nodes = Nodes::new(3);
     let [holder, other] = [(); 2].map(|()| nodes.builder().build().unwrap());
     for lock in [

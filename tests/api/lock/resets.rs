@@ -1,5 +1,5 @@
-//! Resetting a lock while its holder renews it: the key does not come back, and holders in the same
-//! process are notified.
+//! Tests resetting a lock that is being renewed, against in-memory nodes. The key must stay
+//! deleted, and holders in the same process must be notified.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const DOWN: Fault = Fault::Fail {
     delivery: Delivery::NotSent,
 };
 
-/// Extends the lock until it is lost. Returns the number of extensions.
+/// Extends the lock until it is lost, and returns the number of successful extensions.
 async fn extend_until_lost(guard: &Guard) -> u32 {
     let mut extended = 0;
     while guard.extend(8 * SECOND).await.is_ok() {
@@ -34,8 +34,8 @@ async fn extend_until_lost(guard: &Guard) -> u32 {
 
 /// The nodes delete the key at different times, and the holder restores it in between.
 #[tokio::test(start_paused = true)]
-async fn reset_all_also_removes_a_lock_that_is_being_renewed() {
-    for (lists, releases) in [
+async fn reset_all_removes_lock_despite_concurrent_extensions() {
+    for (list_delays, release_delays) in [
         ([500, 1000], [0, 0]),
         ([0, 0], [300, 700]),
         ([500, 1000], [700, 300]),
@@ -50,9 +50,9 @@ async fn reset_all_also_removes_a_lock_that_is_being_renewed() {
             nodes.script(
                 node + 1,
                 RequestKind::List,
-                Fault::DelayRequest(lists[node] * MS),
+                Fault::DelayRequest(list_delays[node] * MS),
             );
-            let delay = Fault::DelayRequest(releases[node] * MS);
+            let delay = Fault::DelayRequest(release_delays[node] * MS);
             nodes.script(node + 1, RequestKind::Release, delay);
         }
         let resetting = async {
@@ -67,15 +67,15 @@ async fn reset_all_also_removes_a_lock_that_is_being_renewed() {
             futures::join!(resetting, timeout(5 * SECOND, extend_until_lost(&guard)));
         assert!(
             lost.is_ok(),
-            "the lock is still held, {lists:?} {releases:?}"
+            "the lock is still held, {list_delays:?} {release_delays:?}"
         );
         assert!(!guard.is_valid());
         let mut labels: Vec<_> = results
             .iter()
-            .map(|results| results.as_ref().unwrap().label().to_owned())
+            .map(|result| result.as_ref().unwrap().label().to_owned())
             .collect();
         labels.sort_unstable();
-        // A node on which the key was restored is listed again.
+        // A node appears more than once if its key was restored.
         labels.dedup();
         assert_eq!(labels, ["a", "b", "c"]);
         assert!(holder.flush(FLUSH_TIMEOUT).await);
@@ -84,7 +84,7 @@ async fn reset_all_also_removes_a_lock_that_is_being_renewed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hanging_node_does_not_delay_reset_all() {
+async fn unresponsive_node_does_not_stall_reset_all() {
     let nodes = Nodes::new(3);
     let redlock = nodes
         .builder()
@@ -100,11 +100,11 @@ async fn a_hanging_node_does_not_delay_reset_all() {
     nodes.memory(2).hang();
     let start = Instant::now();
     let results: Vec<_> = redlock.reset_all("order:").unwrap().collect().await;
-    // Waiting for this node once for each lock would take 5 s.
+    // Waiting out the node timeout once per lock would take 5 seconds.
     assert!(start.elapsed() < SECOND, "{:?}", start.elapsed());
     let errors = results
         .iter()
-        .filter_map(|results| results.as_ref().err())
+        .filter_map(|result| result.as_ref().err())
         .count();
     assert_eq!(results.len() - errors, 200);
     assert!((1..=3).contains(&errors), "{errors} errors");
@@ -114,12 +114,12 @@ async fn a_hanging_node_does_not_delay_reset_all() {
     );
     assert!(
         guards.iter().all(|guard| !guard.is_valid()),
-        "holders of this process must be notified"
+        "local holders must be notified"
     );
     nodes.memory(2).resume();
 }
 
-/// Only the tokens that were listed are removed.
+/// `reset_all` only removes the tokens that it listed.
 #[tokio::test(start_paused = true)]
 async fn reset_all_does_not_remove_the_next_holder() {
     let nodes = Nodes::new(3);
@@ -155,13 +155,13 @@ async fn reset_all_does_not_remove_the_next_holder() {
 async fn reset(redlock: &Redlock, all: bool) {
     if all {
         let results: Vec<_> = redlock.reset_all("r").unwrap().collect().await;
-        assert_eq!(results.iter().filter(|results| results.is_ok()).count(), 3);
+        assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 3);
     } else {
         assert_eq!(redlock.reset("r").await.unwrap().removed(), 3);
     }
 }
 
-/// Starts a task that waits for the lock.
+/// Spawns a task that waits for the lock.
 async fn start_waiter(redlock: &Redlock) -> JoinHandle<Result<Guard, Error>> {
     let redlock = redlock.clone();
     let waiting = tokio::spawn(async move { redlock.lock("r").timeout(50 * SECOND).await });
@@ -169,9 +169,9 @@ async fn start_waiter(redlock: &Redlock) -> JoinHandle<Result<Guard, Error>> {
     waiting
 }
 
-/// Without a notification, the holder would notice only after 20 s, and the waiter after 5 s.
+/// Without a notification, the holder would take 20 seconds to notice, and the waiter 5 seconds.
 #[tokio::test(start_paused = true)]
-async fn a_reset_notifies_the_holder_and_the_waiter_of_the_same_redlock() {
+async fn reset_notifies_local_holder_and_waiter() {
     for (all, renewal) in [
         (false, Renewal::every(20 * SECOND)),
         (true, Renewal::every(20 * SECOND)),
@@ -195,7 +195,7 @@ async fn a_reset_notifies_the_holder_and_the_waiter_of_the_same_redlock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_reset_the_next_waiter_waits_neither_for_the_grace_nor_for_the_minimum_hold() {
+async fn reset_bypasses_grace_period_and_min_hold() {
     for (grace, min_hold) in [(8 * SECOND, Duration::ZERO), (Duration::ZERO, 40 * SECOND)] {
         let nodes = Nodes::new(3);
         let builder = nodes.builder().ttl(60 * SECOND).node_timeout(50 * MS);
@@ -215,7 +215,7 @@ async fn after_a_reset_the_next_waiter_waits_neither_for_the_grace_nor_for_the_m
 }
 
 #[tokio::test(start_paused = true)]
-async fn resetting_one_resource_ends_a_lock_on_several() {
+async fn reset_of_one_resource_invalidates_multi_lock() {
     let nodes = Nodes::new(3);
     let redlock = nodes
         .builder()
@@ -236,9 +236,9 @@ async fn resetting_one_resource_ends_a_lock_on_several() {
     );
 }
 
-/// A majority still has the key.
+/// The key still exists on a quorum.
 #[tokio::test(start_paused = true)]
-async fn a_reset_on_a_minority_does_not_end_the_lock() {
+async fn lock_survives_reset_on_minority() {
     let nodes = Nodes::new(3);
     let redlock = nodes
         .builder()

@@ -1,4 +1,5 @@
-//! `run`: a function that is called while the lock is held.
+//! Tests `run` and `while_held`, which execute a critical section under the lock, against in-memory
+//! nodes.
 
 use std::{cell::Cell, panic::AssertUnwindSafe, pin::pin, task::Poll};
 
@@ -8,16 +9,16 @@ use redlocks::{Error, Lock, LossReason, node::Capability};
 use tokio::time::{Instant, advance, sleep};
 
 #[tokio::test(start_paused = true)]
-async fn a_panic_releases_the_lock() {
+async fn panic_releases_the_lock() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let lock = redlock.lock("r");
-    let run = lock.run(async |_| -> Result<(), Error> { panic!("in the body") });
+    let run = lock.run(async |_| -> Result<(), Error> { panic!("injected panic in the closure") });
     AssertUnwindSafe(run).catch_unwind().await.unwrap_err();
     nodes.assert_clean(&redlock).await;
 }
 
-/// The futures are `Send`, even if the function borrows.
+/// The futures are `Send` even if the closure borrows from its environment.
 #[tokio::test(start_paused = true)]
 async fn every_call_can_be_spawned() {
     let nodes = Nodes::new(3);
@@ -42,7 +43,7 @@ async fn every_call_can_be_spawned() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_body_is_dropped_when_the_validity_ends() {
+async fn closure_is_cancelled_when_lock_expires() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let start = Instant::now();
@@ -61,13 +62,13 @@ async fn the_body_is_dropped_when_the_validity_ends() {
         ),
         "{lost}"
     );
-    // Timers are not exact, so the loss is reported a little earlier, and never later.
+    // Timers are imprecise, so the loss is reported slightly early to ensure it's never late.
     assert!(start.elapsed() >= VALIDITY - LEAD && start.elapsed() <= VALIDITY);
     nodes.assert_clean(&redlock).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_body_is_not_polled_after_a_pause_longer_than_the_validity() {
+async fn closure_is_not_polled_after_pause_longer_than_validity() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let lock = redlock.lock("r");
@@ -86,59 +87,59 @@ async fn the_body_is_not_polled_after_a_pause_longer_than_the_validity() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_body_does_not_run_without_the_lock() {
+async fn closure_does_not_run_without_lock() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.occupy([0, 1], "r", 60 * SECOND).await;
-    let body = async |_| -> Result<(), Error> { panic!("without the lock") };
+    let body = async |_| -> Result<(), Error> { panic!("ran without the lock") };
     let error = redlock.lock("r").timeout(MS).run(body).await.unwrap_err();
     assert!(error.is_contended(), "{error}");
     assert_eq!(redlock.lock("r").try_run(body).await.unwrap(), None);
 }
 
-/// The question mark converts the errors of the lock and of the body into the caller's type.
+/// Both lock errors and the closure's own errors convert into the caller's error type, as with `?`.
 #[tokio::test(start_paused = true)]
-async fn the_body_may_return_any_error_that_implements_from() {
+async fn closure_can_return_any_error_implementing_from() {
     #[derive(Debug, thiserror::Error)]
     enum JobError {
         #[error(transparent)]
         Lock(#[from] Error),
-        #[error("the job has failed")]
+        #[error("the job failed")]
         Job,
     }
 
-    async fn nothing(lock: &Lock) -> Result<(), Error> {
+    async fn with_unit(lock: &Lock) -> Result<(), Error> {
         lock.run(async |_| ()).await
     }
-    async fn boxed(lock: &Lock) -> Result<u8, Box<dyn std::error::Error>> {
-        lock.run(async |_| Err("the job has failed".into())).await
+    async fn with_boxed_error(lock: &Lock) -> Result<u8, Box<dyn std::error::Error>> {
+        lock.run(async |_| Err("the job failed".into())).await
     }
     async fn with_anyhow(lock: &Lock) -> anyhow::Result<u8> {
         let number = lock.run(async |_| anyhow::Ok("42".parse()?)).await?;
         Ok(number)
     }
-    async fn own(lock: &Lock) -> Result<u8, JobError> {
+    async fn with_custom_error(lock: &Lock) -> Result<u8, JobError> {
         lock.run(async |_| Err(JobError::Job)).await
     }
 
     let nodes = Nodes::new(3);
     let lock = nodes.redlock().lock("r");
-    nothing(&lock).await.unwrap();
+    with_unit(&lock).await.unwrap();
     assert_eq!(
-        boxed(&lock).await.unwrap_err().to_string(),
-        "the job has failed"
+        with_boxed_error(&lock).await.unwrap_err().to_string(),
+        "the job failed"
     );
     assert_eq!(with_anyhow(&lock).await.unwrap(), 42);
-    assert!(matches!(own(&lock).await, Err(JobError::Job)));
+    assert!(matches!(with_custom_error(&lock).await, Err(JobError::Job)));
     nodes.occupy([0, 1], "r", 60 * SECOND).await;
     assert!(matches!(
-        own(&lock.timeout(MS)).await,
+        with_custom_error(&lock.timeout(MS)).await,
         Err(JobError::Lock(_))
     ));
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_held_takes_a_job_with_any_error_and_drops_it_when_the_lock_is_lost() {
+async fn while_held_passes_errors_through_and_cancels_on_loss() {
     let nodes = Nodes::new(3);
     let guard = nodes.redlock().lock("r").await.unwrap();
     let failing = async { Err::<(), _>(std::io::Error::other("disk full")) };
@@ -167,13 +168,13 @@ async fn while_held_takes_a_job_with_any_error_and_drops_it_when_the_lock_is_los
     );
     assert!(start.elapsed() <= VALIDITY);
     guard
-        .while_held(async { panic!("without the lock") })
+        .while_held(async { panic!("ran without the lock") })
         .await
         .unwrap_err();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_that_only_the_release_finds_is_reported() {
+async fn run_reports_loss_detected_at_release() {
     for count in [1, 3] {
         let nodes = Nodes::new(count);
         let redlock = nodes.redlock();
@@ -183,10 +184,10 @@ async fn a_loss_that_only_the_release_finds_is_reported() {
 
         let failing = async |_| -> anyhow::Result<()> {
             reset().await;
-            anyhow::bail!("of the body")
+            anyhow::bail!("the closure failed")
         };
         let error = redlock.lock("r").run(failing).await.unwrap_err();
-        assert_eq!(error.to_string(), "of the body");
+        assert_eq!(error.to_string(), "the closure failed");
 
         let job = redlock.once("r", 1, 60 * SECOND);
         assert_eq!(job.run(async |_| reset().await).await.unwrap(), Some(()));
@@ -199,7 +200,7 @@ async fn a_loss_that_only_the_release_finds_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_of_a_node_that_may_repeat_requests_proves_no_loss() {
+async fn refused_release_is_not_a_loss_without_at_most_once_delivery() {
     let nodes = Nodes::new(1);
     nodes.memory(0).disable(Capability::AtMostOnce);
     let lock = nodes.redlock().lock("r");
@@ -209,7 +210,7 @@ async fn a_refusal_of_a_node_that_may_repeat_requests_proves_no_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_expires_after_the_body_proves_no_loss() {
+async fn expiry_during_release_is_not_a_loss() {
     let nodes = Nodes::new(1);
     let lock = nodes
         .redlock()

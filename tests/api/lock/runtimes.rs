@@ -1,4 +1,5 @@
-//! Calls that start on one runtime and continue or end on another.
+//! Tests calls that start on one Tokio runtime and continue or complete on another, against
+//! in-memory nodes.
 
 use std::{
     future::Future,
@@ -27,7 +28,7 @@ use tokio::{
 use super::custom_node::CustomNode;
 use crate::support::{MS, SECOND, paused_runtime};
 
-/// Two runtimes, and a redlock whose background task runs on the first.
+/// Two runtimes and a client whose background task runs on the first.
 struct TwoRuntimes {
     first: tokio::runtime::Runtime,
     second: tokio::runtime::Runtime,
@@ -36,8 +37,8 @@ struct TwoRuntimes {
     redlock: Redlock,
 }
 
-/// Blocks requests of this kind until the sender is dropped. A timer would not work here, because
-/// it stops with its runtime.
+/// Blocks one kind of request until the sender is dropped. A timer wouldn't work here because it
+/// stops with its runtime.
 type Gate = (RequestKind, Shared<oneshot::Receiver<()>>);
 
 impl TwoRuntimes {
@@ -53,9 +54,9 @@ impl TwoRuntimes {
                 builder = builder.node(CustomNode::new(
                     label,
                     node.clone(),
-                    move |kind, answer| match gate.lock().unwrap().clone() {
-                        Some((blocked, gate)) if blocked == kind => gate.then(|_| answer).boxed(),
-                        _ => answer,
+                    move |kind, response| match gate.lock().unwrap().clone() {
+                        Some((blocked, gate)) if blocked == kind => gate.then(|_| response).boxed(),
+                        _ => response,
                     },
                 ));
             }
@@ -73,16 +74,20 @@ impl TwoRuntimes {
         }
     }
 
-    /// Blocks requests of this kind until the returned sender is dropped.
+    /// Blocks `operation` requests until the returned sender is dropped.
     fn block(&self, operation: RequestKind) -> oneshot::Sender<()> {
         let (unblock, unblocked) = oneshot::channel();
         *self.gate.lock().unwrap() = Some((operation, unblocked.shared()));
         unblock
     }
 
-    /// Ends the second runtime and drops a call on it. When the background task on the first
-    /// runtime has taken over, unblocks the nodes and checks them.
-    fn end_second(self, call: Pin<Box<impl Future>>, unblock: oneshot::Sender<()>) {
+    /// Shuts down the second runtime and drops `call`, which was started on it. Once the first
+    /// runtime's background task has taken over, unblocks the nodes and asserts that no key leaks.
+    fn assert_clean_after_shutdown(
+        self,
+        call: Pin<Box<impl Future>>,
+        unblock: oneshot::Sender<()>,
+    ) {
         let Self {
             first,
             second,
@@ -100,7 +105,7 @@ impl TwoRuntimes {
             assert!(start.elapsed() < 900 * MS, "the keys may have expired");
         });
         let has_key = |node: &MemoryNode| node.keys().iter().any(|key| key.token != other_client());
-        assert!(!nodes.iter().any(has_key), "a key is left");
+        assert!(!nodes.iter().any(has_key), "a key was leaked");
     }
 }
 
@@ -108,7 +113,7 @@ fn other_client() -> Token {
     Token::from_bytes(*b"another client").unwrap()
 }
 
-fn begin(runtime: &tokio::runtime::Runtime, call: &mut (impl Future + Unpin)) {
+fn assert_pending_on(runtime: &tokio::runtime::Runtime, call: &mut (impl Future + Unpin)) {
     runtime.block_on(async {
         assert!(
             futures::poll!(call).is_pending(),
@@ -118,7 +123,7 @@ fn begin(runtime: &tokio::runtime::Runtime, call: &mut (impl Future + Unpin)) {
 }
 
 #[test]
-fn a_release_is_finished_in_the_background_when_its_runtime_ends() {
+fn release_completes_in_background_after_runtime_shutdown() {
     let setup = TwoRuntimes::new();
     let guard = setup
         .second
@@ -126,12 +131,12 @@ fn a_release_is_finished_in_the_background_when_its_runtime_ends() {
         .unwrap();
     let unblock = setup.block(RequestKind::Release);
     let mut release = Box::pin(guard.release());
-    begin(&setup.second, &mut release);
-    setup.end_second(release, unblock);
+    assert_pending_on(&setup.second, &mut release);
+    setup.assert_clean_after_shutdown(release, unblock);
 }
 
 #[test]
-fn a_refused_attempt_is_released_in_the_background_when_its_runtime_ends() {
+fn contended_attempt_is_cleaned_up_after_runtime_shutdown() {
     let setup = TwoRuntimes::new();
     setup.first.block_on(async {
         let resource = Resource::new("r").unwrap();
@@ -143,23 +148,27 @@ fn a_refused_attempt_is_released_in_the_background_when_its_runtime_ends() {
     let unblock = setup.block(RequestKind::Release);
     let lock = setup.redlock.lock("r");
     let mut attempt = Box::pin(async move { lock.try_acquire().await });
-    begin(&setup.second, &mut attempt);
-    assert_eq!(setup.nodes[0].keys().len(), 1, "there is no key to release");
-    setup.end_second(attempt, unblock);
+    assert_pending_on(&setup.second, &mut attempt);
+    assert_eq!(
+        setup.nodes[0].keys().len(),
+        1,
+        "expected a key awaiting release"
+    );
+    setup.assert_clean_after_shutdown(attempt, unblock);
 }
 
 #[test]
-fn a_joined_attempt_continues_when_its_first_runtime_ends() {
+fn shared_reentrant_attempt_survives_runtime_shutdown() {
     let setup = TwoRuntimes::new();
     let owner = setup.redlock.lock("r").reentrant();
     let mut first_call = Box::pin(owner.acquire());
     let mut second_call = Box::pin(owner.acquire());
     let unblock = setup.block(RequestKind::Acquire);
-    begin(&setup.second, &mut first_call);
-    begin(&setup.first, &mut second_call);
+    assert_pending_on(&setup.second, &mut first_call);
+    assert_pending_on(&setup.first, &mut second_call);
     drop(setup.second);
     drop(first_call);
-    begin(&setup.first, &mut second_call);
+    assert_pending_on(&setup.first, &mut second_call);
     drop(unblock);
     let guard = setup.first.block_on(second_call).unwrap();
     assert_eq!(guard.depth(), 1);
@@ -167,15 +176,15 @@ fn a_joined_attempt_continues_when_its_first_runtime_ends() {
 }
 
 #[test]
-fn a_timer_of_an_idle_runtime_wakes_a_task_on_another_runtime() {
+fn timer_from_idle_runtime_wakes_task_on_another_runtime() {
     let first = paused_runtime();
     let second = paused_runtime();
     let clock = TokioRuntime::new();
     let mut timer = {
-        let _inside = second.enter();
+        let _enter = second.enter();
         clock.sleep_until(clock.now().saturating_add(SECOND))
     };
-    begin(&second, &mut timer);
+    assert_pending_on(&second, &mut timer);
     let limit = || tokio::time::sleep(2 * SECOND);
     let first_to_complete =
         first.block_on(async { futures::future::select(timer, Box::pin(limit())).await });
@@ -186,11 +195,11 @@ fn a_timer_of_an_idle_runtime_wakes_a_task_on_another_runtime() {
 }
 
 #[test]
-fn the_node_timeout_of_an_ended_runtime_does_not_affect_a_call_without_a_runtime() {
+fn timer_from_dropped_runtime_does_not_affect_call_outside_runtime() {
     let setup = TwoRuntimes::new();
     let unblock = setup.block(RequestKind::Acquire);
     let mut first = setup.redlock.lock("r").into_future();
-    begin(&setup.second, &mut first);
+    assert_pending_on(&setup.second, &mut first);
     drop(unblock);
     let _guard = setup.second.block_on(first).unwrap();
     let _blocked = setup.block(RequestKind::Acquire);
@@ -205,23 +214,29 @@ fn the_node_timeout_of_an_ended_runtime_does_not_affect_a_call_without_a_runtime
     );
 }
 
-/// Runs the clean-up that remains after a runtime shuts down, in virtual time. Reports whether it
-/// finished within a minute.
+/// A runtime that runs post-shutdown cleanup in virtual time and reports whether it finished within
+/// a minute.
 #[derive(Debug)]
-struct VirtualExit {
+struct VirtualShutdownRuntime {
     runtime: TokioRuntime,
-    has_ended: mpsc::Sender<bool>,
+    finished_tx: mpsc::Sender<bool>,
 }
 
-impl VirtualExit {
+impl VirtualShutdownRuntime {
     fn new() -> (Self, mpsc::Receiver<bool>) {
-        let (has_ended, ended) = mpsc::channel();
+        let (finished_tx, finished_rx) = mpsc::channel();
         let runtime = TokioRuntime::new();
-        (Self { runtime, has_ended }, ended)
+        (
+            Self {
+                runtime,
+                finished_tx,
+            },
+            finished_rx,
+        )
     }
 }
 
-impl Runtime for VirtualExit {
+impl Runtime for VirtualShutdownRuntime {
     fn now(&self) -> Moment {
         self.runtime.now()
     }
@@ -235,22 +250,22 @@ impl Runtime for VirtualExit {
     }
 
     fn finish(&self, task: BoxFuture<'static, ()>) {
-        let has_ended = self.has_ended.clone();
+        let finished_tx = self.finished_tx.clone();
         thread::spawn(move || {
             let result = paused_runtime().block_on(async { timeout(60 * SECOND, task).await });
-            has_ended.send(result.is_ok()).unwrap();
+            finished_tx.send(result.is_ok()).unwrap();
         });
     }
 }
 
 #[test]
-fn the_last_release_does_not_wait_forever_for_a_majority() {
-    let (exit, ended) = VirtualExit::new();
+fn release_at_shutdown_gives_up_with_no_quorum() {
+    let (runtime, finished_rx) = VirtualShutdownRuntime::new();
     let nodes = MemoryNode::cluster(3);
     let tokio = paused_runtime();
     let redlock = Redlock::builder()
         .nodes(nodes.clone())
-        .runtime(exit)
+        .runtime(runtime)
         .build()
         .unwrap();
     let guard = tokio.block_on(redlock.lock("r").into_future()).unwrap();
@@ -258,36 +273,36 @@ fn the_last_release_does_not_wait_forever_for_a_majority() {
     drop(tokio);
     drop(guard);
     assert!(
-        ended.recv().unwrap(),
-        "the thread still waits for the nodes that hang"
+        finished_rx.recv().unwrap(),
+        "cleanup is still waiting for the unresponsive nodes"
     );
 }
 
 #[test]
-fn the_last_release_waits_100_ms_for_slow_nodes() {
+fn release_at_shutdown_waits_100_ms_for_slow_nodes() {
     for (delay, keys) in [(95 * MS, 0), (105 * MS, 1)] {
-        let (exit, ended) = VirtualExit::new();
+        let (runtime, finished_rx) = VirtualShutdownRuntime::new();
         let nodes = MemoryNode::cluster(3);
         let tokio = paused_runtime();
-        let slow = CustomNode::new("slow", nodes[2].clone(), move |kind, answer| match kind {
-            RequestKind::Release => tokio::time::sleep(delay).then(|()| answer).boxed(),
-            _ => answer,
+        let slow = CustomNode::new("slow", nodes[2].clone(), move |kind, response| match kind {
+            RequestKind::Release => tokio::time::sleep(delay).then(|()| response).boxed(),
+            _ => response,
         });
         let builder = Redlock::builder().nodes(nodes[..2].to_vec()).node(slow);
-        let redlock = builder.ttl(600 * SECOND).runtime(exit).build().unwrap();
+        let redlock = builder.ttl(600 * SECOND).runtime(runtime).build().unwrap();
         let guard = tokio.block_on(redlock.lock("r").into_future()).unwrap();
         assert!(tokio.block_on(redlock.flush(FLUSH_TIMEOUT)));
         drop(tokio);
         drop(guard);
-        assert!(ended.recv().unwrap());
-        let left: Vec<_> = nodes.iter().map(|node| node.keys().len()).collect();
-        assert_eq!(left, [0, 0, keys], "{delay:?}");
+        assert!(finished_rx.recv().unwrap());
+        let key_counts: Vec<_> = nodes.iter().map(|node| node.keys().len()).collect();
+        assert_eq!(key_counts, [0, 0, keys], "{delay:?}");
     }
 }
 
-/// A timer belongs to one runtime. So this fails if concurrent requests share a single timer.
+/// A timer is tied to one runtime, so this test fails if concurrent requests share a timer.
 #[test]
-fn a_request_times_out_while_the_runtime_of_another_request_stands_still() {
+fn node_timeout_fires_while_another_runtime_is_idle() {
     for running in 0..2 {
         let runtimes = [paused_runtime(), paused_runtime()];
         let node = MemoryNode::named("a");
@@ -307,7 +322,7 @@ fn a_request_times_out_while_the_runtime_of_another_request_stands_still() {
         let attempt = async { timeout(60 * SECOND, &mut attempts[running]).await };
         let result = runtimes[running]
             .block_on(attempt)
-            .expect("it has not timed out")
+            .expect("the node timeout never fired")
             .unwrap();
         assert!(
             matches!(result, Err(redlocks::Error::Unavailable(_))),

@@ -1,4 +1,4 @@
-//! Subscriptions that end early, with their runtime or by themselves.
+//! Tests subscriptions that close unexpectedly or outlive their runtime, against in-memory nodes.
 
 use std::sync::{
     Arc,
@@ -22,9 +22,9 @@ use tokio::time::sleep;
 
 use crate::support::{MS, SECOND};
 
-/// The next waiter takes over the subscriptions of the previous one, and their timers.
+/// The next waiter inherits the previous waiter's subscriptions, including their timers.
 #[test]
-fn subscriptions_of_an_ended_runtime_can_be_dropped_on_another() {
+fn subscriptions_can_be_dropped_on_another_runtime_after_shutdown() {
     let runtime = || {
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -35,7 +35,7 @@ fn subscriptions_of_an_ended_runtime_can_be_dropped_on_another() {
     let second = runtime();
     let nodes = MemoryNode::cluster(3);
     let redlock = {
-        let _inside = second.enter();
+        let _enter = second.enter();
         let builder = Redlock::builder().nodes(nodes.clone()).ttl(SECOND);
         builder
             .node_timeout(50 * MS)
@@ -64,7 +64,7 @@ fn subscriptions_of_an_ended_runtime_can_be_dropped_on_another() {
             sleep(MS).await;
         }
         assert!((&mut second_waiter).now_or_never().is_none());
-        // Starts a timer for the next subscription.
+        // Closing the subscription starts the resubscribe timer.
         nodes[0].close_subscriptions();
         assert!((&mut first_waiter).now_or_never().is_none());
     });
@@ -80,15 +80,15 @@ fn subscriptions_of_an_ended_runtime_can_be_dropped_on_another() {
     drop(next);
 }
 
-/// A node whose subscriptions end immediately.
+/// A node whose subscriptions close immediately.
 #[derive(Debug)]
-struct EndingSubscriptions {
+struct ClosesSubscriptions {
     node: MemoryNode,
     subscribed: Arc<AtomicUsize>,
 }
 
 #[async_trait]
-impl LockNode for EndingSubscriptions {
+impl LockNode for ClosesSubscriptions {
     fn label(&self) -> &str {
         self.node.label()
     }
@@ -115,15 +115,15 @@ impl LockNode for EndingSubscriptions {
 }
 
 #[tokio::test(start_paused = true)]
-async fn subscriptions_that_end_immediately_are_retried_with_backoff() {
+async fn closed_subscriptions_are_retried_with_backoff() {
     let node = MemoryNode::named("a");
     let subscribed = Arc::new(AtomicUsize::new(0));
-    let ending = EndingSubscriptions {
+    let closing = ClosesSubscriptions {
         node: node.clone(),
         subscribed: Arc::clone(&subscribed),
     };
     let redlock = Redlock::builder()
-        .node(ending)
+        .node(closing)
         .random(redlock_testkit::SimRandom::new(0))
         .ttl(SECOND)
         .build()

@@ -1,4 +1,4 @@
-//! Which errors are worth retrying.
+//! Verifies which errors `Error::is_transient` considers retryable, against in-memory nodes.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use crate::support::{Nodes, SECOND};
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_is_transient_unless_misconfigured_nodes_prevent_a_quorum() {
+async fn no_quorum_is_transient_unless_caused_by_misconfiguration() {
     use FailureKind::{Misconfigured, Unreachable};
     for (kinds, is_transient) in [
         ([Unreachable, Unreachable, Unreachable], true),
@@ -21,7 +21,7 @@ async fn an_outage_is_transient_unless_misconfigured_nodes_prevent_a_quorum() {
     ] {
         let nodes = Nodes::new(3);
         for (node, kind) in kinds.into_iter().enumerate() {
-            fail(&nodes, node, kind);
+            fail_all_requests(&nodes, node, kind);
         }
         let lock = nodes.redlock().lock("r");
         for error in [
@@ -35,7 +35,7 @@ async fn an_outage_is_transient_unless_misconfigured_nodes_prevent_a_quorum() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_timeout_behind_another_holder_is_transient() {
+async fn timeout_behind_another_holder_is_transient() {
     let nodes = Nodes::new(1);
     nodes.occupy([0], "r", 60 * SECOND).await;
     for timeout in [Duration::ZERO, SECOND] {
@@ -51,7 +51,7 @@ async fn a_timeout_behind_another_holder_is_transient() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_invalid_name_and_a_lost_lock_are_not_transient() {
+async fn invalid_name_and_lost_lock_are_not_transient() {
     let redlock = Nodes::new(1).redlock();
     assert!(!redlock.lock("").await.unwrap_err().is_transient());
 
@@ -60,7 +60,7 @@ async fn an_invalid_name_and_a_lost_lock_are_not_transient() {
     assert!(!guard.extend(SECOND).await.unwrap_err().is_transient());
 }
 
-fn fail(nodes: &Nodes, node: usize, kind: FailureKind) {
+fn fail_all_requests(nodes: &Nodes, node: usize, kind: FailureKind) {
     let delivery = Delivery::NotSent;
     nodes.0[node].set_rule(move |_, _| Fault::Fail { kind, delivery });
 }

@@ -1,4 +1,4 @@
-//! Retries, timeouts, and the errors after them.
+//! Tests retries, acquire timeouts and the resulting errors against in-memory nodes.
 
 use crate::support::{MS, Nodes, SECOND};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use redlocks::{
 use tokio::time::{Instant, sleep};
 
 #[tokio::test(start_paused = true)]
-async fn the_retry_policy_limits_attempts_during_an_outage_but_not_during_contention() {
+async fn retry_limit_applies_to_no_quorum_but_not_contention() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let retry = Retry::fixed(200 * MS)
@@ -24,7 +24,11 @@ async fn the_retry_policy_limits_attempts_during_an_outage_but_not_during_conten
     let start = Instant::now();
     let error = lock.clone().await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
-    assert_eq!(start.elapsed(), 400 * MS, "no pause after the last attempt");
+    assert_eq!(
+        start.elapsed(),
+        400 * MS,
+        "no delay should follow the last attempt"
+    );
     (0..2).for_each(|node| nodes.memory(node).restart());
 
     nodes.occupy([0, 1], "r", 60 * SECOND).await;
@@ -33,9 +37,9 @@ async fn the_retry_policy_limits_attempts_during_an_outage_but_not_during_conten
     assert!(start.elapsed() >= 59 * SECOND);
 }
 
-/// Each outage is shorter than the policy allows; together they are longer.
+/// No single outage exhausts the retry limit, but together they would.
 #[tokio::test(start_paused = true)]
-async fn an_answer_from_a_majority_resets_the_number_of_attempts() {
+async fn reaching_quorum_resets_retry_count() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.occupy([0, 1, 2], "r", 10 * SECOND).await;
@@ -56,7 +60,7 @@ async fn an_answer_from_a_majority_resets_the_number_of_attempts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_timeout_includes_all_attempts() {
+async fn timeout_spans_all_attempts() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.occupy([0, 1], "r", 60 * SECOND).await;
@@ -69,8 +73,8 @@ async fn the_timeout_includes_all_attempts() {
     ] {
         let start = Instant::now();
         let error = lock.clone().timeout(2 * SECOND).await.unwrap_err();
-        let took = start.elapsed();
-        assert!(took <= 2 * SECOND && took >= 1900 * MS, "{took:?}");
+        let elapsed = start.elapsed();
+        assert!(elapsed <= 2 * SECOND && elapsed >= 1900 * MS, "{elapsed:?}");
         assert!(matches!(error, Error::TimedOut { .. }), "{error}");
         let start = Instant::now();
         lock.clone().timeout(SECOND).await.unwrap_err();
@@ -79,7 +83,7 @@ async fn the_timeout_includes_all_attempts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_timeout_below_the_node_timeout_still_allows_several_attempts() {
+async fn timeout_below_node_timeout_still_allows_retries() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.occupy([0, 1], "r", 10 * MS).await;
@@ -95,13 +99,13 @@ async fn a_timeout_below_the_node_timeout_still_allows_several_attempts() {
     assert!(matches!(error, Error::TimedOut { .. }), "{error}");
     assert!(
         start.elapsed() >= 20 * MS,
-        "given up after {:?}",
+        "gave up after only {:?}",
         start.elapsed()
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_timeout_of_zero_allows_one_attempt() {
+async fn zero_timeout_allows_one_attempt() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     drop(redlock.lock("r").timeout(Duration::ZERO).await.unwrap());
@@ -114,7 +118,7 @@ async fn a_timeout_of_zero_allows_one_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_acquires_the_lock_after_it_expires() {
+async fn waiter_acquires_the_lock_after_it_expires() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let guard = redlock.lock("r").await.unwrap();
@@ -124,7 +128,7 @@ async fn a_waiter_acquires_the_lock_after_it_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hanging_minority_causes_no_delay_and_a_majority_costs_the_node_timeout() {
+async fn unresponsive_minority_adds_no_delay_but_quorum_loss_takes_node_timeout() {
     let nodes = Nodes::new(5);
     let redlock = nodes.redlock();
     nodes.memory(4).hang();
@@ -154,7 +158,7 @@ async fn releasing_a_possible_grant_does_not_delay_the_caller() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_error_is_one_sentence_that_names_all_nodes() {
+async fn error_message_names_every_node_that_did_not_grant() {
     let nodes = Nodes::new(5);
     let redlock = nodes.redlock();
     nodes.occupy([1, 2], "orders:42", SECOND).await;
@@ -166,7 +170,7 @@ async fn an_error_is_one_sentence_that_names_all_nodes() {
     // The votes are split, so there is a second attempt.
     for _ in 0..2 {
         nodes.script(3, RequestKind::Acquire, down);
-        // These two answer last. Otherwise the attempt would fail before d has answered.
+        // Delay these two replies, or the attempt would fail before `d` responds.
         nodes.script(1, RequestKind::Acquire, Fault::DelayReply(49 * MS));
         nodes.script(2, RequestKind::Acquire, Fault::DelayReply(49 * MS));
     }
@@ -210,7 +214,7 @@ async fn an_error_is_one_sentence_that_names_all_nodes() {
 
 /// Also covers timeouts that are only slightly longer than the node timeout.
 #[tokio::test(start_paused = true)]
-async fn a_waiter_uses_its_full_timeout() {
+async fn waiter_uses_its_full_timeout() {
     let nodes = Nodes::new(3);
     let redlock = nodes.builder().build().unwrap();
     let guard = nodes.redlock().lock("r").ttl(60 * SECOND).await.unwrap();
@@ -225,9 +229,9 @@ async fn a_waiter_uses_its_full_timeout() {
     waiting.await.unwrap().unwrap().release().await;
 }
 
-/// Clients of other libraries send no notification when they release a lock.
+/// Other Redlock libraries don't send a notification when they release a lock.
 #[tokio::test(start_paused = true)]
-async fn a_waiter_gets_its_turn_among_clients_of_other_libraries() {
+async fn waiter_is_not_starved_by_other_libraries() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for client in 0..4_u32 {
@@ -263,7 +267,7 @@ async fn a_waiter_gets_its_turn_among_clients_of_other_libraries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_default_node_timeout_is_a_quarter_of_the_ttl_and_at_most_two_seconds() {
+async fn default_node_timeout_is_quarter_of_ttl_capped_at_two_seconds() {
     let nodes = Nodes::new(1);
     let redlock = nodes.builder().build().unwrap();
     nodes.memory(0).hang();
@@ -275,7 +279,7 @@ async fn the_default_node_timeout_is_a_quarter_of_the_ttl_and_at_most_two_second
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pause_during_an_attempt_does_not_delay_the_attempt_after_the_expiry() {
+async fn process_pause_during_attempt_does_not_delay_retry_at_expiry() {
     let nodes = Nodes::new(1);
     nodes.memory(0).disable(Capability::Notifications);
     nodes.occupy([0], "r", 2 * SECOND).await;
@@ -289,6 +293,6 @@ async fn a_pause_during_an_attempt_does_not_delay_the_attempt_after_the_expiry()
     assert!(futures::poll!(&mut acquire).is_pending());
     sleep(1500 * MS).await;
     drop(acquire.await.unwrap());
-    // The answer could have arrived at any time within the node timeout of 50 ms.
+    // The extra time allows for the response having arrived anywhere in the 50 ms node timeout.
     assert_eq!(start.elapsed(), 2051 * MS);
 }

@@ -1,4 +1,4 @@
-//! `get_or_compute` when the cache or the nodes fail.
+//! Error handling in `get_or_compute` when the in-memory cache or lock nodes fail.
 
 use anyhow::anyhow;
 use redlock_testkit::{CacheFault, Fault, RequestKind};
@@ -12,7 +12,7 @@ use super::caching::{RESOURCE, Setup, value};
 use crate::support::{MS, SECOND};
 
 #[tokio::test(start_paused = true)]
-async fn the_value_is_returned_although_it_cannot_be_stored() {
+async fn value_is_returned_when_cache_write_fails() {
     let setup = Setup::new();
     for fault in [CacheFault::Fail, CacheFault::Hang] {
         setup.cache.fault_writes(fault);
@@ -27,7 +27,7 @@ async fn the_value_is_returned_although_it_cannot_be_stored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cache_outage_is_an_error() {
+async fn cache_outage_is_an_error() {
     let setup = Setup::new();
     for fault in [CacheFault::Fail, CacheFault::Hang] {
         setup.cache.fault_reads(fault);
@@ -39,25 +39,25 @@ async fn a_cache_outage_is_an_error() {
     assert_eq!(setup.nodes.memory(0).calls().acquire, 0);
 }
 
-/// The cache fails between the two reads.
+/// The cache fails between the initial read and the second one, made under the lock.
 #[tokio::test(start_paused = true)]
-async fn a_cache_outage_while_the_lock_is_held_releases_it() {
+async fn cache_outage_releases_held_lock() {
     let setup = Setup::new();
     for node in &setup.nodes.0 {
         node.set_rule(|_, _| Fault::DelayRequest(10 * MS));
     }
-    let (got, ()) = tokio::join!(setup.get(setup.request()), async {
+    let (result, ()) = tokio::join!(setup.get(setup.request()), async {
         sleep(3 * MS).await;
         setup.cache.fault_reads(CacheFault::Fail);
     });
     assert_eq!(setup.cache.reads(), 2);
-    assert!(matches!(got, Err(ComputeError::Cache(_))), "{got:?}");
+    assert!(matches!(result, Err(ComputeError::Cache(_))), "{result:?}");
     assert_eq!(setup.computed(), 0);
     setup.assert_clean().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_outage_is_an_error() {
+async fn no_quorum_times_out_without_computing() {
     let setup = Setup::new();
     setup.nodes.memory(0).crash();
     setup.nodes.memory(1).hang();
@@ -73,7 +73,7 @@ async fn a_lock_outage_is_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hanging_minority_causes_no_delay() {
+async fn unresponsive_minority_causes_no_delay() {
     let setup = Setup::new();
     setup.nodes.script(0, RequestKind::Acquire, Fault::Hang);
     setup.nodes.memory(0).hang();
@@ -83,7 +83,7 @@ async fn a_hanging_minority_causes_no_delay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn settings_of_the_lock_are_kept() {
+async fn configure_lock_timeout_is_respected() {
     let setup = Setup::new();
     setup.nodes.occupy([0, 1, 2], RESOURCE, 60 * SECOND).await;
     let start = Instant::now();
@@ -99,7 +99,7 @@ async fn settings_of_the_lock_are_kept() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_caller_waits_for_the_end_of_a_short_lock_outage() {
+async fn caller_waits_out_brief_quorum_loss() {
     let setup = Setup::new();
     let request = setup
         .request()
@@ -117,14 +117,14 @@ async fn a_caller_waits_for_the_end_of_a_short_lock_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_causes_of_an_error_survive_a_conversion() {
+async fn error_chain_survives_conversion_to_anyhow() {
     let failure = || anyhow!("no such file").context("loading the rates");
     let setup = Setup::new();
     let request = setup.request();
     let failed = request.run(async || Err::<String, _>(failure())).await;
-    let of_cache = ComputeError::Cache(CacheError::new(failure()));
+    let cache_error = ComputeError::Cache(CacheError::new(failure()));
 
-    for error in [failed.unwrap_err(), of_cache] {
+    for error in [failed.unwrap_err(), cache_error] {
         let message = format!("{:#}", anyhow::Error::from(error));
         assert!(
             message.ends_with("loading the rates: no such file"),

@@ -1,3 +1,6 @@
+//! Leader election with `Election::run` on in-memory nodes: failover, observers, graceful shutdown
+//! and progress timeouts.
+
 use std::sync::{
     Arc, Mutex,
     atomic::{AtomicU32, Ordering},
@@ -14,27 +17,27 @@ use tokio::{
 use super::process;
 use crate::support::{MS, Nodes, SECOND};
 
-/// The leaders so far, with their fencing tokens.
+/// The number of current leaders, and every term's fencing token so far.
 #[derive(Default)]
 struct Terms {
     leaders: AtomicU32,
     fences: Mutex<Vec<u64>>,
 }
 
-/// Takes part in the election. A term ends after this many milliseconds.
-fn candidate(redlock: Redlock, terms: &Arc<Terms>, millis: u32) -> JoinHandle<()> {
+/// Spawns a candidate that steps down `term_millis` milliseconds into each term.
+fn spawn_candidate(redlock: Redlock, terms: &Arc<Terms>, term_millis: u32) -> JoinHandle<()> {
     let terms = Arc::clone(terms);
     tokio::spawn(async move {
         let body = async |term: Term| {
             assert_eq!(
                 terms.leaders.fetch_add(1, Ordering::SeqCst),
                 0,
-                "there are two leaders"
+                "split brain: two concurrent leaders"
             );
             let _end = OnDrop(|| _ = terms.leaders.fetch_sub(1, Ordering::SeqCst));
             terms.fences.lock().unwrap().push(term.fence().get());
             assert!(term.loss_signal().is_valid());
-            sleep(millis * MS).await;
+            sleep(term_millis * MS).await;
         };
         redlock.leader("l").run(body).await.unwrap();
     })
@@ -49,28 +52,28 @@ impl<F: FnMut()> Drop for OnDrop<F> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_leader_follows_a_crash_a_shutdown_and_a_resignation() {
+async fn new_term_starts_after_leader_is_cancelled_or_steps_down() {
     let nodes = Nodes::new(3);
     let one = process(&nodes, "one");
     let two = process(&nodes, "two");
     let terms = Arc::new(Terms::default());
-    let first = candidate(one.clone(), &terms, 1_000_000);
+    let first = spawn_candidate(one.clone(), &terms, 1_000_000);
     sleep(10 * MS).await;
-    let second = candidate(two.clone(), &terms, 500);
+    let second = spawn_candidate(two.clone(), &terms, 500);
     sleep(5 * SECOND).await;
     let election = process(&nodes, "observer").leader("l");
     assert_eq!(
         name(election.current_leader().await.unwrap()).as_deref(),
         Some("one")
     );
-    // The future is dropped, which releases the lock.
+    // Aborting the task drops the future, which releases the lock.
     first.abort();
     sleep(20 * MS).await;
     assert_eq!(
         name(election.current_leader().await.unwrap()).as_deref(),
         Some("two")
     );
-    // The second one steps down after half a second, and is elected again because it is alone.
+    // The second leader steps down after half a second, but is reelected as the only candidate.
     sleep(5 * SECOND).await;
     second.abort();
     sleep(20 * MS).await;
@@ -80,10 +83,11 @@ async fn the_next_leader_follows_a_crash_a_shutdown_and_a_resignation() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_ends_the_term_but_not_the_election() {
+async fn quorum_loss_ends_term_but_not_election() {
     let nodes = Nodes::new(3);
     let terms = Arc::new(Terms::default());
-    let tasks = ["one", "two"].map(|owner| candidate(process(&nodes, owner), &terms, 1_000_000));
+    let tasks =
+        ["one", "two"].map(|owner| spawn_candidate(process(&nodes, owner), &terms, 1_000_000));
     sleep(SECOND).await;
     for round in 1..4 {
         assert_eq!(terms.fences.lock().unwrap().len(), round);
@@ -92,7 +96,7 @@ async fn an_outage_ends_the_term_but_not_the_election() {
         assert_eq!(
             terms.leaders.load(Ordering::SeqCst),
             0,
-            "the leader does not know of its loss"
+            "the leader did not detect the quorum loss"
         );
         (0..2).for_each(|node| nodes.memory(node).restart());
         sleep(5 * SECOND).await;
@@ -101,7 +105,7 @@ async fn an_outage_ends_the_term_but_not_the_election() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn observers_see_each_leader_that_lasts() {
+async fn observers_see_leader_changes() {
     let nodes = Nodes::new(3);
     let election = process(&nodes, "observer").leader("l");
     let mut changes = Box::pin(election.changes());
@@ -114,7 +118,7 @@ async fn observers_see_each_leader_that_lasts() {
         assert_eq!(changes.next().await, Some(None));
         assert!(start.elapsed() < 3 * SECOND);
     }
-    let _without_label = nodes.redlock().lock("l").await.unwrap();
+    let _unlabeled = nodes.redlock().lock("l").await.unwrap();
     let leader = changes.next().await.unwrap().unwrap();
     let process_id = format!("/{}", std::process::id());
     assert!(leader.name().unwrap().ends_with(&process_id), "{leader}");
@@ -122,7 +126,7 @@ async fn observers_see_each_leader_that_lasts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fleet_has_a_leader_again_after_the_work_has_failed_on_every_host() {
+async fn election_recovers_after_work_fails_on_every_host() {
     let nodes = Nodes::new(3);
     let recovers_at = Instant::now() + SECOND;
     let elections = ["one", "two", "three"].map(|host| process(&nodes, host).leader("l"));
@@ -139,7 +143,7 @@ async fn a_fleet_has_a_leader_again_after_the_work_has_failed_on_every_host() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_invalid_name_ends_the_election() {
+async fn invalid_name_is_rejected() {
     let nodes = Nodes::new(3);
     let invalid = process(&nodes, "one")
         .leader("")
@@ -169,10 +173,15 @@ async fn observers_skip_a_short_term_and_see_the_current_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_that_returns_at_once_runs_once_a_second() {
+async fn body_that_returns_immediately_runs_once_per_second() {
     let nodes = Nodes::new(3);
     let terms = AtomicU32::new(0);
-    let body = async |_| assert!(terms.fetch_add(1, Ordering::SeqCst) < 100, "a busy loop");
+    let body = async |_| {
+        assert!(
+            terms.fetch_add(1, Ordering::SeqCst) < 100,
+            "the election is busy-looping"
+        )
+    };
     timeout(3500 * MS, process(&nodes, "one").leader("l").run(body))
         .await
         .unwrap_err();
@@ -180,7 +189,7 @@ async fn a_body_that_returns_at_once_runs_once_a_second() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_shuts_down_keeps_the_lock_until_its_body_has_returned() {
+async fn graceful_shutdown_holds_lock_until_body_returns() {
     let nodes = Nodes::new(3);
     let election = process(&nodes, "one").leader("l");
     let start = Instant::now();
@@ -189,7 +198,7 @@ async fn a_leader_that_shuts_down_keeps_the_lock_until_its_body_has_returned() {
         term.shutdown_requested().await;
         assert!(term.is_shutting_down());
         assert_eq!(start.elapsed(), 2 * SECOND);
-        // The clean-up takes longer than the TTL.
+        // The cleanup takes longer than the TTL.
         sleep(3 * SECOND).await;
         assert_eq!(
             name(election.current_leader().await.unwrap()).as_deref(),
@@ -205,10 +214,10 @@ async fn a_leader_that_shuts_down_keeps_the_lock_until_its_body_has_returned() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_process_that_does_not_lead_shuts_down_at_once() {
+async fn non_leader_shuts_down_immediately() {
     let nodes = Nodes::new(3);
     let election = process(&nodes, "one").leader("l");
-    let shuts_down = async |expected_terms: u32| {
+    let assert_immediate_shutdown = async |expected_terms: u32| {
         let start = Instant::now();
         let terms = AtomicU32::new(0);
         let body = async |_| _ = terms.fetch_add(1, Ordering::SeqCst);
@@ -221,20 +230,20 @@ async fn a_process_that_does_not_lead_shuts_down_at_once() {
             (500 * MS, expected_terms)
         );
     };
-    // After it has stepped down.
-    shuts_down(1).await;
+    // After stepping down.
+    assert_immediate_shutdown(1).await;
     // As a follower.
     let _leader = process(&nodes, "two").lock("l").await.unwrap();
-    shuts_down(0).await;
+    assert_immediate_shutdown(0).await;
     // During an outage.
     (0..3).for_each(|node| nodes.memory(node).crash());
-    shuts_down(0).await;
+    assert_immediate_shutdown(0).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_term_starts_after_the_signal() {
+async fn no_term_starts_after_shutdown_signal() {
     let nodes = Nodes::new(3);
-    let body = async |_| panic!("elected after the signal");
+    let body = async |_| panic!("elected after the shutdown signal");
     process(&nodes, "one")
         .leader("l")
         .run_with_shutdown(async {}, body)
@@ -243,13 +252,13 @@ async fn no_term_starts_after_the_signal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_stops_the_clean_up_and_ends_the_shutdown() {
+async fn lock_loss_during_shutdown_cancels_cleanup() {
     let nodes = Nodes::new(3);
     let body = async |term: Term| {
         term.shutdown_requested().await;
         (0..3).for_each(|node| nodes.memory(node).crash());
         sleep(SECOND).await;
-        panic!("the clean-up has outlasted the lock");
+        panic!("cleanup kept running after the lock was lost");
     };
     process(&nodes, "one")
         .leader("l")
@@ -259,7 +268,7 @@ async fn a_loss_stops_the_clean_up_and_ends_the_shutdown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_spawned_body_can_own_and_borrow_its_captures() {
+async fn spawned_body_can_own_and_borrow_captures() {
     let nodes = Nodes::new(3);
     let election = process(&nodes, "one").leader("l");
     let (stop, stopped) = oneshot::channel::<()>();
@@ -267,9 +276,9 @@ async fn a_spawned_body_can_own_and_borrow_its_captures() {
         let names = Mutex::new(Vec::new());
         let borrowed = &names;
         let owned = "term".to_owned();
-        let pause: Arc<dyn Fn() -> u32 + Send + Sync> = Arc::new(|| 1);
+        let delay: Arc<dyn Fn() -> u32 + Send + Sync> = Arc::new(|| 1);
         let body = async move |_| {
-            sleep(pause() * MS).await;
+            sleep(delay() * MS).await;
             borrowed.lock().unwrap().push(owned);
         };
         election.run_with_shutdown(stopped, body).await.unwrap();
@@ -281,13 +290,13 @@ async fn a_spawned_body_can_own_and_borrow_its_captures() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_term_outlasts_the_ttl_whatever_the_settings_of_the_builder() {
+async fn term_ignores_builder_renewal_and_max_hold() {
     let nodes = Nodes::new(3);
     let builder = super::builder(&nodes)
         .renewal(redlocks::Renewal::off())
         .max_hold(2 * SECOND);
     let terms = Arc::default();
-    let leader = candidate(builder.build().unwrap(), &terms, 60_000);
+    let leader = spawn_candidate(builder.build().unwrap(), &terms, 60_000);
     sleep(10 * SECOND).await;
     assert_eq!(terms.fences.lock().unwrap().len(), 1);
     assert_eq!(terms.leaders.load(Ordering::SeqCst), 1);
@@ -295,7 +304,7 @@ async fn a_term_outlasts_the_ttl_whatever_the_settings_of_the_builder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn configure_lock_sets_the_maximum_hold_time_of_a_term() {
+async fn configure_lock_max_hold_limits_term() {
     let nodes = Nodes::new(3);
     let election = process(&nodes, "one")
         .leader("l")
@@ -313,17 +322,17 @@ async fn configure_lock_sets_the_maximum_hold_time_of_a_term() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn configure_lock_sets_how_soon_a_leader_notices_that_its_lock_is_gone() {
+async fn configure_lock_renewal_interval_bounds_loss_detection() {
     let nodes = Nodes::new(3);
-    let often = redlocks::Renewal::every(100 * MS);
+    let renewal = redlocks::Renewal::every(100 * MS);
     let election = process(&nodes, "one")
         .leader("l")
-        .configure_lock(|lock| lock.ttl(60 * SECOND).renewal(often));
+        .configure_lock(|lock| lock.ttl(60 * SECOND).renewal(renewal));
     let body = async |_| {
         (0..3).for_each(|node| nodes.memory(node).crash_with_data_loss());
         (0..3).for_each(|node| nodes.memory(node).restart());
         sleep(200 * MS).await;
-        panic!("the term has outlasted its keys");
+        panic!("the term continued after its keys were lost");
     };
     election
         .run_with_shutdown(sleep(500 * MS), body)
@@ -336,7 +345,7 @@ fn name(leader: Option<redlocks::admin::Holder>) -> Option<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_term_lasts_while_the_leader_reports_progress() {
+async fn term_lasts_while_leader_reports_progress() {
     let nodes = Nodes::new(3);
     let hosts = ["one", "two"].map(|name| process(&nodes, name));
     let leaders = || hosts.each_ref().map(|host| host.leader("l").is_leader());
@@ -370,22 +379,23 @@ async fn a_term_lasts_while_the_leader_reports_progress() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_without_progress_keeps_the_time_that_it_was_promised() {
+async fn progress_timeout_does_not_shorten_reported_validity() {
     let nodes = Nodes::new(3);
     let election = process(&nodes, "one")
         .leader("l")
         .progress_timeout(2 * SECOND);
-    let (promise, mut promised) = tokio::sync::mpsc::unbounded_channel();
+    let (deadline_tx, mut deadline_rx) = tokio::sync::mpsc::unbounded_channel();
     let body = async move |term: Term| {
         sleep(1_900 * MS).await;
-        // A synchronous step that relies on this time cannot be stopped.
-        promise
+        // The leader may start synchronous work based on this deadline, and that can't be
+        // cancelled.
+        deadline_tx
             .send(Instant::now() + term.loss_signal().remaining())
             .unwrap();
         std::future::pending::<()>().await;
     };
     tokio::spawn(async move { election.run(body).await });
-    let valid_until = promised.recv().await.unwrap();
+    let valid_until = deadline_rx.recv().await.unwrap();
 
     let _next = process(&nodes, "two").lock("l").await.unwrap();
     assert!((valid_until..valid_until + SECOND).contains(&Instant::now()));

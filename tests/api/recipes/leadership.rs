@@ -1,4 +1,5 @@
-//! `Election::spawn` and its handle.
+//! Background leader election with `Election::spawn` and its `Leadership` handle, on in-memory
+//! nodes.
 
 use std::time::Duration;
 
@@ -18,16 +19,16 @@ fn spawn(nodes: &Nodes, owner: &str) -> Leadership {
     process(nodes, owner).leader("l").spawn()
 }
 
-fn refusing_logins_for(time: Duration) -> Nodes {
+fn nodes_failing_auth_for(duration: Duration) -> Nodes {
     let nodes = Nodes::new(1);
-    let end = Instant::now() + time;
-    let refusal = Fault::Fail {
+    let recovers_at = Instant::now() + duration;
+    let auth_failure = Fault::Fail {
         kind: FailureKind::Misconfigured,
         delivery: Delivery::NotSent,
     };
     nodes.0[0].set_rule(move |_, _| {
-        if Instant::now() < end {
-            refusal
+        if Instant::now() < recovers_at {
+            auth_failure
         } else {
             Fault::None
         }
@@ -36,7 +37,7 @@ fn refusing_logins_for(time: Duration) -> Nodes {
 }
 
 #[tokio::test(start_paused = true)]
-async fn resign_waits_for_the_release_and_the_follower_leads_at_once() {
+async fn resign_waits_for_release_and_follower_takes_over_immediately() {
     let nodes = Nodes::new(1);
     nodes.0[0].set_rule(|_, _| Fault::DelayRequest(10 * MS));
     let first = spawn(&nodes, "first");
@@ -56,7 +57,7 @@ async fn resign_waits_for_the_release_and_the_follower_leads_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_handle_ends_its_term_and_takes_part_no_more() {
+async fn dropped_handle_ends_term_and_stops_campaigning() {
     let nodes = Nodes::new(3);
     let leader = spawn(&nodes, "leader");
     let term = leader.elected().await.unwrap();
@@ -73,15 +74,15 @@ async fn a_dropped_handle_ends_its_term_and_takes_part_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_an_outage_only_one_process_reports_a_term() {
+async fn repeated_quorum_loss_never_causes_split_brain() {
     let nodes = Nodes::new(3);
     let handles = ["a", "b", "c"].map(|owner| spawn(&nodes, owner));
-    // Returns the number of leaders at the end of this time.
+    // Asserts that there's at most one leader for `seconds`, then returns the final leader count.
     let watch = async |seconds: u32| {
         let leaders = || handles.iter().filter_map(Leadership::term).count();
         for _ in 0..100 * seconds {
             sleep(10 * MS).await;
-            assert!(leaders() <= 1, "two processes lead");
+            assert!(leaders() <= 1, "split brain: two concurrent leaders");
         }
         leaders()
     };
@@ -94,7 +95,7 @@ async fn after_an_outage_only_one_process_reports_a_term() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_loss_elected_waits_for_the_next_term() {
+async fn elected_waits_for_next_term_after_loss() {
     let nodes = Nodes::new(1);
     let election = process(&nodes, "a").leader("l");
     let leadership = election.progress_timeout(3 * SECOND).spawn();
@@ -108,8 +109,8 @@ async fn after_a_loss_elected_waits_for_the_next_term() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_caller_gets_the_error_of_the_nodes_and_the_election_goes_on() {
-    let nodes = refusing_logins_for(15 * SECOND);
+async fn node_errors_reach_every_caller_and_election_continues() {
+    let nodes = nodes_failing_auth_for(15 * SECOND);
     let leadership = spawn(&nodes, "a");
     let (first, second) = tokio::join!(leadership.elected(), leadership.elected());
     for result in [first, second, leadership.elected().await] {
@@ -120,13 +121,13 @@ async fn each_caller_gets_the_error_of_the_nodes_and_the_election_goes_on() {
     let mut errors = 0;
     while leadership.elected().await.is_err() {
         errors += 1;
-        assert!(errors <= 15, "there is more than one error a second");
+        assert!(errors <= 15, "got more than one error per second");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_that_has_recovered_returns_no_old_error_and_takes_over() {
-    let nodes = refusing_logins_for(2 * SECOND);
+async fn recovered_follower_takes_over_without_stale_error() {
+    let nodes = nodes_failing_auth_for(2 * SECOND);
     nodes.occupy([0], "l", 30 * SECOND).await;
     let leadership = spawn(&nodes, "a");
     sleep(5 * SECOND).await;
@@ -134,8 +135,8 @@ async fn a_follower_that_has_recovered_returns_no_old_error_and_takes_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn resign_does_not_wait_for_the_pause_after_an_error() {
-    let leadership = spawn(&refusing_logins_for(60 * SECOND), "a");
+async fn resign_interrupts_retry_delay() {
+    let leadership = spawn(&nodes_failing_auth_for(60 * SECOND), "a");
     leadership.elected().await.unwrap_err();
     timeout(MS, leadership.resign()).await.unwrap();
 }
@@ -150,7 +151,7 @@ async fn invalid_settings_end_the_election() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn step_down_lets_a_follower_lead_at_once() {
+async fn step_down_lets_follower_take_over_immediately() {
     let nodes = Nodes::new(3);
     let first = spawn(&nodes, "first");
     let term = first.elected().await.unwrap();
@@ -163,7 +164,7 @@ async fn step_down_lets_a_follower_lead_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn step_down_ends_only_its_own_term_and_the_process_takes_part_again() {
+async fn step_down_ends_only_given_term_and_keeps_campaigning() {
     let leadership = spawn(&Nodes::new(1), "a");
     let first = leadership.elected().await.unwrap();
     let start = Instant::now();
@@ -177,9 +178,9 @@ async fn step_down_ends_only_its_own_term_and_the_process_takes_part_again() {
     assert_eq!(leadership.term().unwrap().fence(), second.fence());
 }
 
-/// The handle is dropped during its attempt, or as the leader. The last node is the slowest.
+/// Drops the handles either mid-attempt or after they're elected. The last node is the slowest.
 #[tokio::test(start_paused = true)]
-async fn flush_waits_until_a_dropped_handle_has_released_all_nodes() {
+async fn flush_waits_for_dropped_handle_to_release_on_all_nodes() {
     for age in [7 * MS, 200 * MS] {
         let nodes = Nodes::new(3);
         for (node, delay) in nodes.0.iter().zip([5 * MS, 10 * MS, 30 * MS]) {
@@ -195,18 +196,18 @@ async fn flush_waits_until_a_dropped_handle_has_released_all_nodes() {
 }
 
 #[test]
-fn a_missing_or_ended_runtime_is_an_error() {
+fn missing_or_shut_down_runtime_is_an_error() {
     let nodes = Nodes::new(1);
     let outside = spawn(&nodes, "outside");
     let runtime = paused_runtime();
-    let ended = {
+    let orphaned = {
         let _inside = runtime.enter();
         spawn(&nodes, "ended")
     };
-    let term = runtime.block_on(ended.elected()).unwrap();
+    let term = runtime.block_on(orphaned.elected()).unwrap();
     drop(runtime);
     assert!(!term.loss_signal().is_valid());
-    for leadership in [outside, ended] {
+    for leadership in [outside, orphaned] {
         let result = leadership.elected().now_or_never().unwrap();
         assert!(matches!(result, Err(Error::NoRuntime(_))), "{result:?}");
         leadership.resign().now_or_never().unwrap();

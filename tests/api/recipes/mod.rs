@@ -1,4 +1,4 @@
-//! The recipes on nodes in memory, in tokio's paused time.
+//! Tests for the recipes, on in-memory nodes with Tokio's clock paused.
 
 mod caching;
 mod caching_outages;
@@ -14,7 +14,8 @@ use redlocks::{Redlock, RedlockBuilder};
 
 use crate::support::{MS, Nodes, SECOND};
 
-/// Another process, with a TTL of one second and renewal.
+/// Returns a `Redlock` that stands in for a separate process, with a one-second TTL and automatic
+/// renewal.
 fn process(nodes: &Nodes, owner: &str) -> Redlock {
     builder(nodes).owner(owner).build().unwrap()
 }

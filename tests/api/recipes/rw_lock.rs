@@ -1,10 +1,12 @@
+//! The read-write lock on in-memory nodes: mutual exclusion, starvation and the reader limit.
+
 use redlocks::{Error, Guard, Redlock, recipes::RwLock};
 use tokio::time::{Instant, sleep};
 
 use super::process;
 use crate::support::{MS, Nodes, SECOND};
 
-async fn readers(lock: &RwLock, count: usize) -> Vec<Guard> {
+async fn acquire_readers(lock: &RwLock, count: usize) -> Vec<Guard> {
     let mut guards = Vec::new();
     for _ in 0..count {
         guards.push(lock.read().await.unwrap());
@@ -13,23 +15,23 @@ async fn readers(lock: &RwLock, count: usize) -> Vec<Guard> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn there_are_many_readers_or_one_writer() {
+async fn lock_admits_many_readers_or_one_writer() {
     let nodes = Nodes::new(3);
-    let here = process(&nodes, "a").rw_lock("r");
-    let there = process(&nodes, "b").rw_lock("r");
-    let reading = readers(&here, 16).await;
-    let others = readers(&there, 16).await;
+    let local = process(&nodes, "a").rw_lock("r");
+    let remote = process(&nodes, "b").rw_lock("r");
+    let read_guards = acquire_readers(&local, 16).await;
+    let others = acquire_readers(&remote, 16).await;
     assert!(
-        here.try_read().await.unwrap().is_none(),
-        "there are 32 readers"
+        local.try_read().await.unwrap().is_none(),
+        "the limit of 32 readers was exceeded"
     );
     drop(others);
-    assert!(there.try_write().await.unwrap().is_none());
-    let error = there.clone().timeout(100 * MS).write().await.unwrap_err();
+    assert!(remote.try_write().await.unwrap().is_none());
+    let error = remote.clone().timeout(100 * MS).write().await.unwrap_err();
     assert!(error.is_contended(), "{error}");
-    drop(reading);
-    let writing = there.write().await.unwrap();
-    for lock in [&here, &there] {
+    drop(read_guards);
+    let write_guard = remote.write().await.unwrap();
+    for lock in [&local, &remote] {
         assert!(lock.try_read().await.unwrap().is_none());
         assert!(lock.try_write().await.unwrap().is_none());
         assert!(
@@ -42,22 +44,22 @@ async fn there_are_many_readers_or_one_writer() {
         );
     }
     sleep(5 * SECOND).await;
-    assert!(writing.is_valid(), "it is renewed");
-    writing.release().await;
+    assert!(write_guard.is_valid(), "the write lock was not renewed");
+    write_guard.release().await;
     let start = Instant::now();
-    drop((here.read().await.unwrap(), there.read().await.unwrap()));
+    drop((local.read().await.unwrap(), remote.read().await.unwrap()));
     assert!(start.elapsed() < 20 * MS, "{:?}", start.elapsed());
 }
 
-/// Readers overlap all the time, so there is never a moment without one.
+/// The readers overlap, so at least one of them always holds the lock.
 #[tokio::test(start_paused = true)]
-async fn a_writer_does_not_wait_for_readers_that_came_later() {
+async fn readers_do_not_starve_writer() {
     let nodes = Nodes::new(3);
     let mut tasks = Vec::new();
-    for number in 0..4 {
-        let lock = process(&nodes, &format!("reader{number}")).rw_lock("r");
+    for index in 0..4 {
+        let lock = process(&nodes, &format!("reader{index}")).rw_lock("r");
         tasks.push(tokio::spawn(async move {
-            sleep(number * 25 * MS).await;
+            sleep(index * 25 * MS).await;
             loop {
                 let guard = lock.read().await.unwrap();
                 sleep(100 * MS).await;
@@ -79,11 +81,11 @@ async fn a_writer_does_not_wait_for_readers_that_came_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_follows_a_waiting_reader_of_its_process_at_once() {
+async fn writer_acquires_promptly_after_local_waiting_reader() {
     let nodes = Nodes::new(3);
-    let here = process(&nodes, "a").rw_lock("r");
-    let there = process(&nodes, "b").rw_lock("r");
-    let mut others = readers(&there, 32).await;
+    let local = process(&nodes, "a").rw_lock("r");
+    let remote = process(&nodes, "b").rw_lock("r");
+    let mut others = acquire_readers(&remote, 32).await;
     let start = Instant::now();
     let release = async {
         sleep(100 * MS).await;
@@ -92,20 +94,20 @@ async fn a_writer_follows_a_waiting_reader_of_its_process_at_once() {
         others.clear();
     };
     let read = async {
-        let _guard = here.read().await.unwrap();
+        let _guard = local.read().await.unwrap();
         sleep(100 * MS).await;
     };
     let write = async {
         sleep(50 * MS).await;
-        drop(here.write().await.unwrap());
+        drop(local.write().await.unwrap());
     };
     futures::join!(release, read, write);
     assert!(start.elapsed() < 300 * MS, "{:?}", start.elapsed());
 }
 
-/// There is always another writer that waits.
+/// Another writer is always waiting.
 #[tokio::test(start_paused = true)]
-async fn a_reader_does_not_wait_for_all_later_writers() {
+async fn writers_do_not_starve_reader() {
     let nodes = Nodes::new(3);
     let write = |redlock: Redlock| {
         tokio::spawn(async move {
@@ -117,7 +119,7 @@ async fn a_reader_does_not_wait_for_all_later_writers() {
         })
     };
     let tasks: Vec<_> = (0..3)
-        .map(|number| write(process(&nodes, &format!("writer{number}"))))
+        .map(|index| write(process(&nodes, &format!("writer{index}"))))
         .collect();
     sleep(SECOND).await;
     let reader = process(&nodes, "reader").rw_lock("r");
@@ -131,11 +133,11 @@ async fn a_reader_does_not_wait_for_all_later_writers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_gets_its_turn_between_the_writers_of_one_process() {
+async fn writers_in_one_process_do_not_starve_reader() {
     let nodes = Nodes::new(3);
-    let here = process(&nodes, "a").rw_lock("r");
-    let there = process(&nodes, "b").rw_lock("r");
-    for lock in [there.clone(), there.clone(), there] {
+    let local = process(&nodes, "a").rw_lock("r");
+    let remote = process(&nodes, "b").rw_lock("r");
+    for lock in [remote.clone(), remote.clone(), remote] {
         tokio::spawn(async move {
             loop {
                 let _guard = lock.write().await.unwrap();
@@ -145,7 +147,8 @@ async fn a_reader_gets_its_turn_between_the_writers_of_one_process() {
     }
     for _ in 0..10 {
         sleep(77 * MS).await;
-        here.clone()
+        local
+            .clone()
             .timeout(300 * MS)
             .read()
             .await
@@ -156,7 +159,7 @@ async fn a_reader_gets_its_turn_between_the_writers_of_one_process() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn writing_needs_nodes_that_lock_several_resources() {
+async fn write_requires_multi_lock_support() {
     let nodes = Nodes::new(3);
     nodes
         .memory(1)
@@ -175,7 +178,7 @@ async fn writing_needs_nodes_that_lock_several_resources() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_error_of_the_33rd_reader_names_the_limit() {
+async fn too_many_readers_error_states_limit() {
     let nodes = Nodes::new(3);
     let lock = process(&nodes, "one").rw_lock("r").timeout(SECOND);
     let _readers = futures::future::try_join_all((0..32).map(|_| lock.read()))

@@ -1,3 +1,6 @@
+//! The semaphore on in-memory nodes: permit limits, waking waiters, fairness, and recovery from
+//! crashes and outages.
+
 use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::join_all;
@@ -10,7 +13,7 @@ use super::{builder, process};
 use crate::support::{MS, Nodes, SECOND};
 
 #[tokio::test(start_paused = true)]
-async fn a_permit_is_a_lock_of_its_own() {
+async fn each_permit_is_a_separate_lock() {
     let nodes = Nodes::new(3);
     let redlock = process(&nodes, "a");
     let semaphore = redlock.semaphore("s", 3);
@@ -48,32 +51,32 @@ async fn a_permit_is_a_lock_of_its_own() {
     drop(guards);
     assert!(
         semaphore.try_acquire().await.unwrap().is_some(),
-        "waits for the release"
+        "`try_acquire` must wait for pending releases"
     );
     nodes.assert_clean(&redlock).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_free_permit_is_found_in_one_attempt_or_after_one_question() {
+async fn finding_free_permits_takes_few_attempts() {
     let nodes = Nodes::new(1);
-    let here = process(&nodes, "a");
-    let there = process(&nodes, "b");
-    let first = here.semaphore("s", 20).acquire().await.unwrap();
+    let local = process(&nodes, "a");
+    let remote = process(&nodes, "b");
+    let first = local.semaphore("s", 20).acquire().await.unwrap();
     let calls = nodes.memory(0).calls();
     assert_eq!(
         (calls.acquire, calls.inspect),
         (1, 1),
-        "the inspection is that of the gate"
+        "expected one acquire, plus one inspect for the gate"
     );
     // Another client takes the remaining 19 permits.
     let mut others: Vec<Guard> = Vec::new();
     for _ in 0..19 {
-        others.push(there.semaphore("s", 20).acquire().await.unwrap());
+        others.push(remote.semaphore("s", 20).acquire().await.unwrap());
     }
     let calls = nodes.memory(0).calls();
     assert!(calls.acquire <= 1 + 2 * 19, "{calls:?}");
     assert!(
-        there
+        remote
             .semaphore("s", 20)
             .try_acquire()
             .await
@@ -84,11 +87,11 @@ async fn a_free_permit_is_found_in_one_attempt_or_after_one_question() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_release_of_any_permit_wakes_a_waiter_of_another_process() {
+async fn releasing_any_permit_wakes_waiter_in_another_process() {
     let nodes = Nodes::new(3);
-    let here = process(&nodes, "a");
-    let there = process(&nodes, "b");
-    let semaphore = here
+    let local = process(&nodes, "a");
+    let remote = process(&nodes, "b");
+    let semaphore = local
         .semaphore("s", 3)
         .configure_lock(|lock| lock.ttl(60 * SECOND));
     for released in 0..3 {
@@ -96,16 +99,16 @@ async fn the_release_of_any_permit_wakes_a_waiter_of_another_process() {
         for _ in 0..3 {
             guards.push(semaphore.acquire().await.unwrap());
         }
-        let there = there.clone();
-        let waiting = tokio::spawn(async move { there.semaphore("s", 3).acquire().await });
+        let remote = remote.clone();
+        let waiting = tokio::spawn(async move { remote.semaphore("s", 3).acquire().await });
         sleep(SECOND / 2).await;
-        let asked = nodes.memory(0).calls();
+        let before = nodes.memory(0).calls();
         sleep(SECOND / 2).await;
         let calls = nodes.memory(0).calls();
-        let extensions = calls.extend - asked.extend;
+        let extensions = calls.extend - before.extend;
         assert_eq!(
             calls.total() - extensions,
-            asked.total(),
+            before.total(),
             "the waiter is polling"
         );
         let start = Instant::now();
@@ -115,13 +118,13 @@ async fn the_release_of_any_permit_wakes_a_waiter_of_another_process() {
         assert_eq!(*waiting.await.unwrap().unwrap().resource(), name);
         assert!(start.elapsed() < 20 * MS, "{:?}", start.elapsed());
         drop(guards);
-        assert!(here.flush(FLUSH_TIMEOUT).await);
+        assert!(local.flush(FLUSH_TIMEOUT).await);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn permits_that_are_released_together_reach_as_many_waiters() {
-    // The processes of the waiters. The first process is the holder.
+async fn releasing_multiple_permits_wakes_as_many_waiters() {
+    // Each case lists the process that each waiter runs in. Process 0 holds the permits.
     for waiters in [[0, 0, 0], [0, 1, 1], [1, 1, 1], [1, 2, 3]] {
         let nodes = Nodes::new(3);
         let semaphores = ["a", "b", "c", "d"].map(|name| process(&nodes, name).semaphore("s", 3));
@@ -142,10 +145,10 @@ async fn permits_that_are_released_together_reach_as_many_waiters() {
     }
 }
 
-/// A waiter for several permits ends a split vote early. If it needs the vote of a slow node, that
-/// costs one pause of the retry policy.
+/// A waiter with several permits to choose from abandons a split vote early. If it needed the slow
+/// node's vote, that costs it one retry delay.
 #[tokio::test(start_paused = true)]
-async fn a_slow_node_decides_a_split_vote() {
+async fn slow_node_decides_split_vote() {
     for permits in [1, 2] {
         let nodes = Nodes::new(3);
         let start = Instant::now();
@@ -161,8 +164,8 @@ async fn a_slow_node_decides_a_split_vote() {
         for _ in 0..100 {
             nodes.script(2, RequestKind::Acquire, Fault::DelayReply(40 * MS));
         }
-        // The slow node never reports its expiry in time, so the waiter polls. The default pauses
-        // are random, and up to a second long.
+        // The slow node never reports its expiry in time, so the waiter polls. Use a fixed retry
+        // delay, since the default is random and can be up to a second.
         let redlock = builder(&nodes)
             .retry(redlocks::Retry::fixed(50 * MS))
             .build()
@@ -177,30 +180,33 @@ async fn a_slow_node_decides_a_split_vote() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_permit_of_a_crashed_holder_is_free_after_its_ttl() {
+async fn crashed_holders_permit_expires_after_ttl() {
     let nodes = Nodes::new(3);
-    let here = nodes.redlock();
-    let there = process(&nodes, "b");
+    let local = nodes.redlock();
+    let remote = process(&nodes, "b");
     let start = Instant::now();
     for _ in 0..2 {
-        // As after a crash, the permit is neither renewed nor released.
-        std::mem::forget(here.semaphore("s", 3).acquire().await.unwrap());
+        // Simulate a crash: the permit is neither renewed nor released.
+        std::mem::forget(local.semaphore("s", 3).acquire().await.unwrap());
         sleep(300 * MS).await;
     }
-    let other = there.semaphore("s", 3).acquire().await.unwrap();
-    drop(there.semaphore("s", 3).acquire().await.unwrap());
-    let took = start.elapsed();
-    assert!(took >= SECOND && took <= SECOND + 50 * MS, "{took:?}");
+    let other = remote.semaphore("s", 3).acquire().await.unwrap();
+    drop(remote.semaphore("s", 3).acquire().await.unwrap());
+    let elapsed = start.elapsed();
+    assert!(
+        elapsed >= SECOND && elapsed <= SECOND + 50 * MS,
+        "{elapsed:?}"
+    );
     drop(other);
 }
 
 /// Other callers keep taking single permits, so the permits are never all free by chance.
 #[tokio::test(start_paused = true)]
-async fn a_caller_that_wants_all_permits_is_not_starved() {
+async fn acquire_many_is_not_starved() {
     let nodes = Nodes::new(3);
     let busy: Vec<_> = (0..6)
-        .map(|number| {
-            let redlock = process(&nodes, &format!("busy{number}"));
+        .map(|index| {
+            let redlock = process(&nodes, &format!("busy{index}"));
             tokio::spawn(async move {
                 loop {
                     let guard = redlock.semaphore("s", 3).acquire().await.unwrap();
@@ -226,25 +232,25 @@ async fn a_caller_that_wants_all_permits_is_not_starved() {
                 .is_none()
         );
     };
-    // The two clients must not wait for each other.
+    // The two clients must not deadlock.
     futures::join!(all(one), all(two));
     busy.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
 #[tokio::test(start_paused = true)]
-async fn tasks_of_a_process_are_served_in_order_and_one_of_them_waits_at_the_nodes() {
+async fn local_tasks_acquire_in_fifo_order_and_share_one_subscription() {
     let nodes = Nodes::new(3);
-    let here = process(&nodes, "a");
-    let there = process(&nodes, "b");
-    let guards = there.semaphore("s", 2).acquire_many(2).await.unwrap();
+    let local = process(&nodes, "a");
+    let remote = process(&nodes, "b");
+    let guards = remote.semaphore("s", 2).acquire_many(2).await.unwrap();
     let order = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
     let mut tasks = Vec::new();
-    for number in 0..20 {
-        let here = here.clone();
+    for index in 0..20 {
+        let local = local.clone();
         let order = std::sync::Arc::clone(&order);
         tasks.push(tokio::spawn(async move {
-            let guard = here.semaphore("s", 2).acquire().await.unwrap();
-            order.lock().unwrap().push(number);
+            let guard = local.semaphore("s", 2).acquire().await.unwrap();
+            order.lock().unwrap().push(index);
             sleep(10 * MS).await;
             guard.release().await;
         }));
@@ -258,7 +264,7 @@ async fn tasks_of_a_process_are_served_in_order_and_one_of_them_waits_at_the_nod
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_survives_an_outage() {
+async fn waiter_survives_quorum_loss() {
     let nodes = Nodes::new(3);
     let redlock = process(&nodes, "a");
     (0..2).for_each(|node| nodes.memory(node).crash());
@@ -272,12 +278,12 @@ async fn a_wait_survives_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn invalid_numbers_and_names_are_rejected_before_any_request() {
+async fn invalid_counts_and_names_are_rejected_before_any_request() {
     let nodes = Nodes::new(1);
     let redlock = process(&nodes, "a");
-    let check = async |name: &str, permits: usize, wanted: usize, expected: &str| {
+    let assert_rejected = async |name: &str, permits: usize, requested: usize, expected: &str| {
         let semaphore = redlock.semaphore(name, permits);
-        let many = semaphore.acquire_many(wanted).await.unwrap_err();
+        let many = semaphore.acquire_many(requested).await.unwrap_err();
         let one = semaphore.acquire().await.map(drop);
         for error in [one.err().unwrap_or_else(|| many.clone()), many] {
             assert!(matches!(error, Error::Config(_)), "{error}");
@@ -286,9 +292,9 @@ async fn invalid_numbers_and_names_are_rejected_before_any_request() {
     };
     for permits in [0, 65] {
         let message = format!("the number of permits must be between 1 and 64, got {permits}");
-        check("s", permits, permits, &message).await;
+        assert_rejected("s", permits, permits, &message).await;
     }
-    check("", 3, 1, "the resource name must not be empty").await;
+    assert_rejected("", 3, 1, "the resource name must not be empty").await;
     assert_eq!(nodes.memory(0).calls().total(), 0);
     let error = redlock.semaphore("s", 3).acquire_many(4).await.unwrap_err();
     let expected = "the number of permits must be between 1 and 3, got 4";
@@ -297,7 +303,7 @@ async fn invalid_numbers_and_names_are_rejected_before_any_request() {
 
 /// Metrics would be wrong if events named every permit, or if one wait counted as several calls.
 #[tokio::test(start_paused = true)]
-async fn observers_see_one_call_and_the_permit() {
+async fn observers_see_one_wait_and_only_the_acquired_permit() {
     #[derive(Debug, Default)]
     struct Log(std::sync::Mutex<Vec<String>>);
     impl Log {
@@ -319,14 +325,14 @@ async fn observers_see_one_call_and_the_permit() {
     }
     let nodes = Nodes::new(3);
     let log = std::sync::Arc::new(Log::default());
-    let here = builder(&nodes)
+    let local = builder(&nodes)
         .observer(std::sync::Arc::clone(&log))
         .build()
         .unwrap();
-    let there = process(&nodes, "b");
-    let mut held = there.semaphore("s", 2).acquire_many(2).await.unwrap();
+    let remote = process(&nodes, "b");
+    let mut held = remote.semaphore("s", 2).acquire_many(2).await.unwrap();
     let waiting = tokio::spawn(async move {
-        let guard = here.semaphore("s", 2).acquire().await.unwrap();
+        let guard = local.semaphore("s", 2).acquire().await.unwrap();
         let name = guard.resource().clone();
         guard.release().await;
         name
@@ -345,7 +351,7 @@ async fn observers_see_one_call_and_the_permit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_permits_of_different_names_are_independent() {
+async fn semaphores_with_different_names_are_independent() {
     let redlock = redlocks::Redlock::builder()
         .nodes(MemoryNode::cluster(3))
         .build()

@@ -1,4 +1,5 @@
-//! The settings of the builder must not break the locks that recipes use internally.
+//! Verifies, on in-memory nodes, that builder settings don't break the locks that recipes use
+//! internally.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tokio::time::sleep;
 use super::builder;
 use crate::support::{MS, Nodes, SECOND};
 
-/// A `Redlock` on new nodes for each unusual setting.
+/// Returns one `Redlock` per unusual setting, each with its own nodes.
 fn redlocks() -> impl Iterator<Item = (&'static str, Redlock)> {
     type Setting = fn(RedlockBuilder) -> RedlockBuilder;
     let settings: [(&str, Setting); 11] = [
@@ -41,7 +42,7 @@ fn redlocks() -> impl Iterator<Item = (&'static str, Redlock)> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_runs_once_with_any_setting_and_window() {
+async fn job_runs_once_with_any_setting_and_window() {
     let mut failures = Vec::new();
     for (setting, redlock) in redlocks() {
         for window in [20 * MS, SECOND, 48 * 3600 * SECOND] {
@@ -58,7 +59,7 @@ async fn a_job_runs_once_with_any_setting_and_window() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn permits_readers_writers_and_computations_work_with_any_setting() {
+async fn semaphore_rw_lock_and_get_or_compute_work_with_any_setting() {
     for (setting, redlock) in redlocks() {
         let recipes = async {
             for permit in redlock.semaphore("s", 3).acquire_many(3).await? {
@@ -83,7 +84,7 @@ async fn permits_readers_writers_and_computations_work_with_any_setting() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_default_ttl_is_at_most_the_maximum_hold_time_which_elections_ignore() {
+async fn max_hold_caps_default_ttl_except_in_elections() {
     let nodes = Nodes::new(1);
     let plain = nodes.builder().build().unwrap();
     let limited = nodes.builder().max_hold(3 * SECOND).build().unwrap();

@@ -4,10 +4,10 @@ use redlocks::{Error, Redlock, recipes::Term};
 use sqlx::{Connection, PgConnection};
 use tokio::time::{sleep, timeout};
 
-const PAUSE: Duration = Duration::from_secs(1);
-const LIMIT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
-async fn take_part(redlock: &Redlock, url: &str) -> Result<(), Error> {
+async fn campaign(redlock: &Redlock, url: &str) -> Result<(), Error> {
     let body = async |term: Term| {
         if let Err(error) = lead_with_both_locks(url, term).await {
             eprintln!("stepping down: {error}");
@@ -18,10 +18,10 @@ async fn take_part(redlock: &Redlock, url: &str) -> Result<(), Error> {
 
 async fn lead_with_both_locks(url: &str, term: Term) -> anyhow::Result<()> {
     // This connection is not from a pool, so dropping it releases the advisory lock.
-    let mut connection = timeout(5 * LIMIT, PgConnection::connect(url)).await??;
+    let mut connection = timeout(5 * TIMEOUT, PgConnection::connect(url)).await??;
     let try_lock = || sqlx::query_scalar::<_, bool>("SELECT pg_try_advisory_lock(42)");
-    while !timeout(LIMIT, try_lock().fetch_one(&mut connection)).await?? {
-        sleep(PAUSE).await;
+    while !timeout(TIMEOUT, try_lock().fetch_one(&mut connection)).await?? {
+        sleep(POLL_INTERVAL).await;
     }
     tokio::select! {
         result = lead(term) => result,
@@ -32,7 +32,7 @@ async fn lead_with_both_locks(url: &str, term: Term) -> anyhow::Result<()> {
 /// Fails if the connection is closed or unresponsive. The advisory lock may then be gone.
 async fn watch(connection: &mut PgConnection) -> anyhow::Result<()> {
     loop {
-        sleep(PAUSE).await;
-        timeout(LIMIT, connection.ping()).await??;
+        sleep(POLL_INTERVAL).await;
+        timeout(TIMEOUT, connection.ping()).await??;
     }
 }

@@ -1,5 +1,6 @@
-//! Masters of a cluster that fail while a program runs. The nodes have the default timeouts, and
-//! their URL names only the master that fails.
+//! Verifies that clients recover from master failures and failover in a real Redis Cluster.
+//!
+//! In most tests, the node uses the default timeouts and its only seed is the master that fails.
 
 use std::{
     collections::HashSet,
@@ -24,83 +25,91 @@ use tokio::{task::JoinSet, time::sleep};
 use crate::managed::support::{has_subscriber, redlock, until};
 use crate::support::{
     HOUR,
-    cluster::{grants_lock_on, name_on, partial},
+    cluster::{grants_lock_on, name_on, partial_coverage_cluster},
     resource,
 };
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_busy_client_locks_again_after_a_master_is_killed
+    client_under_load_recovers_after_failover
 );
-async fn a_busy_client_locks_again_after_a_master_is_killed(adapter: Adapter) {
+async fn client_under_load_recovers_after_failover(adapter: Adapter) {
     let (mut cluster, replica) = with_replica();
     let tag = name_on(&cluster, 0);
     let [busy, waiting] = [(); 2].map(|()| redlock(node(adapter, &cluster)));
     let _held = hold(&busy, &tag, 1).await;
-    let _load = short_locks(&busy, &tag, 150);
+    let _load = spawn_load(&busy, &tag, 150);
     let mut waiters = JoinSet::new();
     for _ in 0..33 {
         waiters.spawn(waiting.lock(format!("{{{tag}}}held0")).into_future());
     }
-    until("the tasks run", async || {
+    until("the load is running", async || {
         cluster.iter().any(has_subscriber) && is_busy(&cluster[0])
     })
     .await;
 
     cluster[0].kill();
-    // The clients must meet the dead master before there is a new one.
+    // Make sure both clients hit the dead master before the replica is promoted.
     for client in [&busy, &waiting] {
         client.is_locked(&tag).await.unwrap_err();
     }
     promote(&replica);
-    join_all([&busy, &waiting].map(|client| until_it_locks(client, &tag))).await;
+    join_all([&busy, &waiting].map(|client| wait_for_lock_cycle(client, &tag))).await;
 }
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_busy_client_locks_again_after_its_slot_has_moved,
+    client_under_load_recovers_after_slot_migration,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_busy_client_locks_again_after_its_slot_has_moved(adapter: Adapter) {
-    let cluster = partial();
+async fn client_under_load_recovers_after_slot_migration(adapter: Adapter) {
+    let cluster = partial_coverage_cluster();
     let tag = name_on(&cluster, 0);
     let client = redlock(node(adapter, &cluster));
-    let _load = short_locks(&client, &tag, 150);
+    let _load = spawn_load(&client, &tag, 150);
     let slot = cluster.slot(&tag).unwrap();
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
-        until("the tasks run", async || is_busy(&cluster[from])).await;
+        until("the load is running", async || is_busy(&cluster[from])).await;
         cluster.move_slot(slot, to).unwrap();
-        until_it_locks(&client, &tag).await;
+        wait_for_lock_cycle(&client, &tag).await;
     }
 }
 
-/// No connection closes, as when the master's host is gone.
+/// The connections stay open, as they would if the master's host disappeared.
 #[tokio::test]
 #[ignore = "cluster"]
-async fn clients_lock_again_after_a_master_that_hangs_is_replaced() {
+async fn clients_recover_after_failover_from_unresponsive_master() {
     let (cluster, replica) = with_replica();
     let tag = name_on(&cluster, 0);
-    let program = ClusterClient::new(cluster.urls()).unwrap();
+    let app_client = ClusterClient::new(cluster.urls()).unwrap();
     let clients = [
         redlock(node(Adapter::REDIS_RS, &cluster)),
         redlock(node(Adapter::FRED, &cluster)),
-        redlock(RedisNode::new(program).unwrap()),
+        redlock(RedisNode::new(app_client).unwrap()),
     ];
-    join_all(clients.iter().map(|client| until_it_locks(client, &tag))).await;
-    cluster[0].stop();
-    let _load = clients
-        .each_ref()
-        .map(|client| short_locks(client, &tag, 2));
+    join_all(
+        clients
+            .iter()
+            .map(|client| wait_for_lock_cycle(client, &tag)),
+    )
+    .await;
+    cluster[0].suspend();
+    let _load = clients.each_ref().map(|client| spawn_load(client, &tag, 2));
     promote(&replica);
-    join_all(clients.iter().map(|client| until_it_locks(client, &tag))).await;
+    join_all(
+        clients
+            .iter()
+            .map(|client| wait_for_lock_cycle(client, &tag)),
+    )
+    .await;
 }
 
 #[tokio::test]
 #[ignore = "cluster"]
-async fn a_client_is_kept_while_a_new_one_cannot_reach_the_master_either() {
-    let cluster = partial();
-    let [lost, kept] = [0, 1].map(|place| name_on(&cluster, place));
+async fn client_is_kept_if_reconnect_cannot_reach_master_either() {
+    let cluster = partial_coverage_cluster();
+    let [lost, kept] = [0, 1].map(|index| name_on(&cluster, index));
     let node = node(Adapter::REDIS_RS, &cluster);
     until("the node votes", async || {
         grants_lock_on(&node, &kept).await
@@ -111,7 +120,7 @@ async fn a_client_is_kept_while_a_new_one_cannot_reach_the_master_either() {
     let scripts = || cluster[1].calls("script|load").unwrap();
     let one_handshake = scripts();
 
-    cluster[0].stop();
+    cluster[0].suspend();
     node.inspect(&resource(&lost)).await.unwrap_err();
     until("two new clients were tried", async || {
         if let Err(error) = node.inspect(&resource(&kept)).await {
@@ -129,14 +138,14 @@ async fn a_client_is_kept_while_a_new_one_cannot_reach_the_master_either() {
 
 #[tokio::test]
 #[ignore = "cluster"]
-async fn a_master_that_is_killed_during_a_blocking_step_costs_only_its_own_locks() {
+async fn master_crash_while_runtime_is_blocked_spares_other_masters_locks() {
     let (mut cluster, _replica) = with_replica();
-    let tags = [0, 1, 2].map(|place| name_on(&cluster, place));
+    let tags = [0, 1, 2].map(|index| name_on(&cluster, index));
     let client = redlock(node(Adapter::REDIS_RS, &cluster));
     let guards = join_all(tags.iter().map(|tag| hold(&client, tag, 200))).await;
     block_until_renewed(&cluster[1]);
     cluster[0].kill();
-    // A renewal may have been under way.
+    // Wait for two renewals, since the first may already have been in flight.
     for _ in 0..2 {
         block_until_renewed(&cluster[1]);
     }
@@ -145,17 +154,17 @@ async fn a_master_that_is_killed_during_a_blocking_step_costs_only_its_own_locks
 
 each_adapter!(
     #[ignore = "cluster"]
-    new_connections_find_the_cluster_without_the_host_of_the_url
+    new_connections_find_cluster_after_seed_fails
 );
-async fn new_connections_find_the_cluster_without_the_host_of_the_url(adapter: Adapter) {
+async fn new_connections_find_cluster_after_seed_fails(adapter: Adapter) {
     let (mut cluster, replica) = with_replica();
-    let [moved, kept] = [0, 1].map(|place| name_on(&cluster, place));
+    let [moved, kept] = [0, 1].map(|index| name_on(&cluster, index));
     let node = node(adapter, &cluster);
     let client = redlock(node.clone());
-    until_it_locks(&client, &moved).await;
+    wait_for_lock_cycle(&client, &moved).await;
     cluster[0].kill();
     promote(&replica);
-    until_it_locks(&client, &moved).await;
+    wait_for_lock_cycle(&client, &moved).await;
 
     let guards = hold(&client, &kept, 1).await;
     block_until_renewed(&cluster[1]);
@@ -168,14 +177,12 @@ async fn new_connections_find_the_cluster_without_the_host_of_the_url(adapter: A
 
 each_adapter!(
     #[ignore = "cluster"]
-    new_connections_ignore_another_cluster_at_the_address_of_a_former_master
+    new_connections_ignore_foreign_cluster_at_former_master_address
 );
-async fn new_connections_ignore_another_cluster_at_the_address_of_a_former_master(
-    adapter: Adapter,
-) {
-    let cluster = partial();
-    // Of several addresses, `fred` tries the lowest first, and `redis` a random one.
-    let former = (0..3).min_by_key(|place| cluster[*place].port()).unwrap();
+async fn new_connections_ignore_foreign_cluster_at_former_master_address(adapter: Adapter) {
+    let cluster = partial_coverage_cluster();
+    // Given multiple addresses, `fred` tries the lowest first, while `redis` picks one at random.
+    let former = (0..3).min_by_key(|index| cluster[*index].port()).unwrap();
     let kept = (former + 1) % 3;
     let tag = name_on(&cluster, kept);
     let node = adapter.cluster([cluster[kept].url()]);
@@ -184,12 +191,12 @@ async fn new_connections_ignore_another_cluster_at_the_address_of_a_former_maste
         .ttl(Duration::from_millis(HOUR));
     let held = hold(&holder.build().unwrap(), &tag, 1).await;
 
-    // These nodes share the remembered masters, but have no connections yet.
+    // These clones share the list of known masters but haven't connected yet.
     let nodes = [(); 20].map(|()| node.clone().with_label("new"));
     let _successor = cluster.replace(former).unwrap();
     let former = &cluster[former];
     let id: String = former.cmd(&["CLUSTER", "MYID"]).unwrap();
-    until("the successor is known", async || {
+    until("the former master is seen as a replica", async || {
         let nodes: String = cluster[kept].cmd(&["CLUSTER", "NODES"]).unwrap();
         let is_demoted = |line: &str| line.starts_with(&id) && line.contains("slave");
         nodes.lines().any(is_demoted)
@@ -202,7 +209,7 @@ async fn new_connections_ignore_another_cluster_at_the_address_of_a_former_maste
     former
         .cmd::<()>(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"])
         .unwrap();
-    until("the other cluster serves", async || {
+    until("the foreign cluster is up", async || {
         former.cmd::<i64>(&["PTTL", "r"]).is_ok()
     })
     .await;
@@ -212,9 +219,9 @@ async fn new_connections_ignore_another_cluster_at_the_address_of_a_former_maste
     }
 }
 
-/// A cluster, and a replica of its first master.
+/// Starts a cluster and a replica of its first master.
 fn with_replica() -> (Cluster, Server) {
-    let cluster = partial();
+    let cluster = partial_coverage_cluster();
     let options = Options::new().args(["--cluster-require-full-coverage", "no"]);
     let replica = cluster.add_replica(0, &options).unwrap();
     (cluster, replica)
@@ -231,7 +238,7 @@ fn node(adapter: Adapter, cluster: &Cluster) -> AnyNode {
     adapter.try_open(&url).unwrap()
 }
 
-/// Acquires this many locks in the slot of `tag`.
+/// Acquires `count` locks in the slot that `tag` hashes to.
 async fn hold(client: &Redlock, tag: &str, count: usize) -> Vec<Guard> {
     let lock = |number| {
         client
@@ -243,15 +250,15 @@ async fn hold(client: &Redlock, tag: &str, count: usize) -> Vec<Guard> {
         .unwrap()
 }
 
-/// Starts tasks that each take and release a lock in the slot of `tag`, again and again.
-fn short_locks(client: &Redlock, tag: &str, count: usize) -> JoinSet<()> {
+/// Spawns `count` tasks that run lock/unlock cycles in the slot that `tag` hashes to.
+fn spawn_load(client: &Redlock, tag: &str, count: usize) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     for number in 0..count {
         let client = client.clone();
         let name = format!("{{{tag}}}short{number}");
         tasks.spawn(async move {
             loop {
-                locks(&client, &name).await;
+                try_lock_cycle(&client, &name).await;
                 sleep(Duration::from_millis(1)).await;
             }
         });
@@ -263,24 +270,25 @@ fn is_busy(master: &Server) -> bool {
     master.calls("evalsha").unwrap() > 500
 }
 
-async fn locks(client: &Redlock, name: &str) -> bool {
+async fn try_lock_cycle(client: &Redlock, name: &str) -> bool {
     match client.lock(name).try_acquire().await {
         Ok(Some(guard)) => guard.release().await.is_released(),
         _ => false,
     }
 }
 
-/// Each attempt has a new name, because a failed one can leave its key behind.
-async fn until_it_locks(client: &Redlock, tag: &str) {
+/// Waits until a lock/unlock cycle succeeds. Each attempt uses a fresh name, because a failed
+/// attempt can leave its key behind.
+async fn wait_for_lock_cycle(client: &Redlock, tag: &str) {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    until("the client locks", async || {
+    until("a lock/unlock cycle succeeds", async || {
         let name = format!("{{{tag}}}{}", NEXT.fetch_add(1, Ordering::Relaxed));
-        locks(client, &name).await
+        try_lock_cycle(client, &name).await
     })
     .await;
 }
 
-/// Blocks the runtime until each lock on this master has been renewed.
+/// Blocks the runtime until every lock on `master` has been renewed.
 fn block_until_renewed(master: &Server) {
     let expiry = |key: &str| master.cmd::<i64>(&["PEXPIRETIME", key]).unwrap();
     let keys = master.keys().unwrap();

@@ -1,4 +1,5 @@
-//! Clusters, where `fred` needs all masters.
+//! Verifies the `fred` adapter against a real Redis Cluster. Unlike the `redis` crate, `fred` needs
+//! every master to be reachable.
 
 use fred::types::{
     Builder,
@@ -18,7 +19,7 @@ use crate::support::{HOUR, exists, grants_lock, resource, token, ttl, until};
 
 #[tokio::test]
 #[ignore = "cluster"]
-async fn a_cluster_is_one_node_for_all_its_masters() {
+async fn cluster_acts_as_one_node_and_needs_every_master() {
     let mut servers = Cluster::start().unwrap();
     let node = with_test_timeouts(FredNode::open(cluster_url([servers[0].url()])).unwrap());
     assert_eq!(
@@ -43,7 +44,10 @@ async fn a_cluster_is_one_node_for_all_its_masters() {
         assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
     }
     for server in servers.iter() {
-        assert!(server.calls("set").unwrap() > 0, "a server was not used");
+        assert!(
+            server.calls("set").unwrap() > 0,
+            "a master received no requests"
+        );
         assert_eq!(server.cmd::<u64>(&["DBSIZE"]).unwrap(), 0);
     }
     assert_eq!(
@@ -55,7 +59,7 @@ async fn a_cluster_is_one_node_for_all_its_masters() {
     );
     assert!(node.info().server_id().is_some());
 
-    // The node follows a slot that moves.
+    // The node follows a migrated slot.
     let name = resource("moved");
     let slot = servers.slot("moved").unwrap();
     let target = (servers.owner(slot).unwrap() + 1) % 3;
@@ -67,15 +71,15 @@ async fn a_cluster_is_one_node_for_all_its_masters() {
     assert!(exists(&servers[target], "moved"));
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
 
-    // The cluster votes only while all masters answer.
+    // The cluster only votes while every master is responsive.
     drop(node);
-    // Keep the short default timeouts, so that the node soon gives up on the suspended master.
+    // Keep the short default timeouts so that the node gives up on the paused master quickly.
     let node = FredNode::open(cluster_url([servers[0].url()])).unwrap();
-    until(TEST_TIMEOUT, || votes_everywhere(&node)).await;
-    servers[2].stop();
-    assert!(!votes_everywhere(&node).await);
+    until(TEST_TIMEOUT, || grants_on_all_masters(&node)).await;
+    servers[2].suspend();
+    assert!(!grants_on_all_masters(&node).await);
     servers[2].resume();
-    until(TEST_TIMEOUT, || votes_everywhere(&node)).await;
+    until(TEST_TIMEOUT, || grants_on_all_masters(&node)).await;
     servers[2].kill();
     until(TEST_TIMEOUT, || async { !grants_lock(&node).await }).await;
     drop(node);
@@ -89,7 +93,7 @@ async fn a_cluster_is_one_node_for_all_its_masters() {
 
 #[tokio::test]
 #[ignore = "cluster"]
-async fn releases_on_all_masters_of_a_cluster_are_received() {
+async fn release_notifications_arrive_from_every_master() {
     let mut servers = Cluster::start().unwrap();
     let server = ServerConfig::new_clustered(vec![("127.0.0.1", servers[0].port())]);
     let nodes = [
@@ -128,10 +132,10 @@ async fn releases_on_all_masters_of_a_cluster_are_received() {
     for server in servers.iter() {
         assert!(
             server.calls("evalsha").unwrap() > 0,
-            "a server was not used"
+            "a master received no requests"
         );
     }
-    // Subscriptions end when any of the servers dies.
+    // Losing any server closes the subscription.
     let mut notifications = nodes[0].subscribe_to(&resource("r"), None).await.unwrap();
     servers[2].kill();
     assert_eq!(
@@ -142,7 +146,7 @@ async fn releases_on_all_masters_of_a_cluster_are_received() {
 
 #[tokio::test]
 #[ignore = "cluster"]
-async fn a_clustered_client_locks_and_lists_on_all_masters() {
+async fn cluster_client_locks_and_lists_on_every_master() {
     let servers = Cluster::start().unwrap();
     let server = ServerConfig::new_clustered(vec![("127.0.0.1", servers[0].port())]);
     let config = Config {
@@ -181,8 +185,8 @@ async fn a_clustered_client_locks_and_lists_on_all_masters() {
     }
 }
 
-async fn votes_everywhere(node: &FredNode) -> bool {
-    // The names are random. With this many, each master gets one.
+async fn grants_on_all_masters(node: &FredNode) -> bool {
+    // The resource names are random, so try enough of them to hit every master.
     for _ in 0..60 {
         if !grants_lock(node).await {
             return false;

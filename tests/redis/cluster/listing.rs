@@ -1,4 +1,4 @@
-//! Listing the locks of a cluster, also while its masters change.
+//! Verifies lock listing against a real Redis Cluster, including during topology changes.
 
 use std::{collections::HashSet, net::TcpListener, sync::Arc, time::Duration};
 
@@ -17,14 +17,15 @@ use redlocks_tests::{
 };
 
 use crate::support::{
-    HOUR, cluster::partial, grants_lock, reports_eviction, resource, token, ttl, until,
+    HOUR, cluster::partial_coverage_cluster, grants_lock, reports_eviction, resource, token, ttl,
+    until,
 };
 
-/// The indices of the masters, sorted by address. Listing visits them in this order.
+/// Returns the masters' indices in the order that a listing visits them, which is by address.
 fn masters_in_order(cluster: &Cluster) -> Vec<usize> {
-    let mut places: Vec<_> = (0..cluster.len()).collect();
-    places.sort_by_key(|&place| address(&cluster[place]));
-    places
+    let mut indices: Vec<_> = (0..cluster.len()).collect();
+    indices.sort_by_key(|&index| address(&cluster[index]));
+    indices
 }
 
 fn address(server: &Server) -> String {
@@ -44,7 +45,7 @@ async fn hold(node: &AnyNode, locks: usize) -> HashSet<(String, Token)> {
     held
 }
 
-/// Lists these locks from a cursor on, and counts the pages.
+/// Lists the `order:` locks starting at `from`, and returns them along with the page count.
 async fn list(
     node: &AnyNode,
     mut from: Option<Cursor>,
@@ -54,7 +55,11 @@ async fn list(
     loop {
         let page = node.list("order:", from.as_ref()).await?;
         pages += 1;
-        assert!(page.locks.len() < 500, "{} on a page", page.locks.len());
+        assert!(
+            page.locks.len() < 500,
+            "{} locks on one page",
+            page.locks.len()
+        );
         for held in page.locks {
             assert!(held.remaining.unwrap() > Duration::from_secs(1));
             found.insert((held.resource.to_string(), held.token.unwrap()));
@@ -66,8 +71,9 @@ async fn list(
     }
 }
 
-/// Listing may fail until the client knows all masters, but is never incomplete.
-async fn expect_complete_list(node: &AnyNode, held: &HashSet<(String, Token)>) {
+/// Asserts that listing eventually returns exactly `held`. It may fail until the client has
+/// discovered every master, but must never return a partial result.
+async fn assert_complete_listing(node: &AnyNode, held: &HashSet<(String, Token)>) {
     until(TEST_TIMEOUT, async || match list(node, None).await {
         Ok((found, _)) => {
             assert_eq!(found, *held);
@@ -78,16 +84,16 @@ async fn expect_complete_list(node: &AnyNode, held: &HashSet<(String, Token)>) {
     .await;
 }
 
-/// The cursor after the first page.
+/// Returns the cursor for the second page.
 async fn second_page(node: &AnyNode) -> Cursor {
     node.list("order:", None).await.unwrap().next.unwrap()
 }
 
 each_adapter!(
     #[ignore = "cluster"]
-    the_locks_of_all_masters_are_listed_in_pages
+    listing_paginates_across_all_masters
 );
-async fn the_locks_of_all_masters_are_listed_in_pages(adapter: Adapter) {
+async fn listing_paginates_across_all_masters(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.cluster(cluster.urls());
     let held = hold(&node, 2_000).await;
@@ -101,10 +107,10 @@ async fn the_locks_of_all_masters_are_listed_in_pages(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "cluster"]
-    listing_fails_if_a_master_does_not_answer
+    listing_fails_if_master_crashes_between_pages
 );
-async fn listing_fails_if_a_master_does_not_answer(adapter: Adapter) {
-    let mut cluster = partial();
+async fn listing_fails_if_master_crashes_between_pages(adapter: Adapter) {
+    let mut cluster = partial_coverage_cluster();
     let node = adapter.cluster(cluster.urls());
     hold(&node, 1_000).await;
     let from = second_page(&node).await;
@@ -115,10 +121,10 @@ async fn listing_fails_if_a_master_does_not_answer(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "cluster"]
-    listing_fails_without_a_connection_to_a_master
+    listing_fails_until_every_master_is_reachable
 );
-async fn listing_fails_without_a_connection_to_a_master(adapter: Adapter) {
-    let mut cluster = partial();
+async fn listing_fails_until_every_master_is_reachable(adapter: Adapter) {
+    let mut cluster = partial_coverage_cluster();
     hold(&adapter.cluster(cluster.urls()), 100).await;
     cluster[1].kill();
     // The node connects while a master is down.
@@ -131,12 +137,12 @@ async fn listing_fails_without_a_connection_to_a_master(adapter: Adapter) {
     until(TEST_TIMEOUT, async || list(&node, None).await.is_ok()).await;
 }
 
-/// Moves all slots of a master to another, while there are no locks.
-async fn move_all_slots(cluster: &Cluster, place: usize, other: usize) {
-    let nodes: String = cluster[place].cmd(&["CLUSTER", "NODES"]).unwrap();
+/// Reassigns all slots from master `source` to master `destination`. The slots must be empty.
+async fn move_all_slots(cluster: &Cluster, source: usize, destination: usize) {
+    let nodes: String = cluster[source].cmd(&["CLUSTER", "NODES"]).unwrap();
     let line = nodes.lines().find(|line| line.contains("myself")).unwrap();
     let (first, last) = line.rsplit_once(' ').unwrap().1.split_once('-').unwrap();
-    let target: String = cluster[other].cmd(&["CLUSTER", "MYID"]).unwrap();
+    let target: String = cluster[destination].cmd(&["CLUSTER", "MYID"]).unwrap();
     let is_done = |server: &Server| {
         let info: String = server.cmd(&["CLUSTER", "INFO"]).unwrap();
         let nodes: String = server.cmd(&["CLUSTER", "NODES"]).unwrap();
@@ -157,11 +163,11 @@ async fn move_all_slots(cluster: &Cluster, place: usize, other: usize) {
             && info.contains("cluster_state:ok")
     };
     until(TEST_TIMEOUT, async || {
-        // Servers may have received outdated messages from each other meanwhile.
+        // Stale gossip may have undone the change on some servers, so reapply it.
         for server in cluster.iter().filter(|server| !is_done(server)) {
             let _ = server.cmd::<()>(&["CLUSTER", "DELSLOTSRANGE", first, last]);
         }
-        let _ = cluster[other].cmd::<()>(&["CLUSTER", "ADDSLOTSRANGE", first, last]);
+        let _ = cluster[destination].cmd::<()>(&["CLUSTER", "ADDSLOTSRANGE", first, last]);
         cluster.iter().all(is_done)
     })
     .await;
@@ -169,9 +175,9 @@ async fn move_all_slots(cluster: &Cluster, place: usize, other: usize) {
 
 each_adapter!(
     #[ignore = "cluster"]
-    an_unknown_master_is_found
+    listing_discovers_new_master
 );
-async fn an_unknown_master_is_found(adapter: Adapter) {
+async fn listing_discovers_new_master(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     move_all_slots(&cluster, 2, 1).await;
     let node = adapter.cluster(cluster.urls());
@@ -180,29 +186,29 @@ async fn an_unknown_master_is_found(adapter: Adapter) {
     cluster
         .move_slot(cluster.slot("order:7").unwrap(), 2)
         .unwrap();
-    expect_complete_list(&node, &held).await;
+    assert_complete_listing(&node, &held).await;
 }
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_master_that_has_taken_over_all_slots_is_found
+    listing_discovers_replacement_master
 );
-/// The number of masters stays the same, and the former one still answers.
-async fn a_master_that_has_taken_over_all_slots_is_found(adapter: Adapter) {
+/// The number of masters doesn't change, and the former master still responds.
+async fn listing_discovers_replacement_master(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     move_all_slots(&cluster, 2, 1).await;
     let lister = adapter.cluster(cluster.urls());
     assert_eq!(list(&lister, None).await.unwrap().0, HashSet::new());
     move_all_slots(&cluster, 1, 2).await;
     let held = hold(&adapter.cluster(cluster.urls()), 30).await;
-    expect_complete_list(&lister, &held).await;
+    assert_complete_listing(&lister, &held).await;
 }
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_user_with_restricted_keys_finds_a_new_master
+    listing_discovers_new_master_with_acl_key_restrictions
 );
-async fn a_user_with_restricted_keys_finds_a_new_master(adapter: Adapter) {
+async fn listing_discovers_new_master_with_acl_key_restrictions(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     move_all_slots(&cluster, 2, 1).await;
     for server in cluster.iter() {
@@ -216,14 +222,14 @@ async fn a_user_with_restricted_keys_finds_a_new_master(adapter: Adapter) {
         .move_slot(cluster.slot("order:7").unwrap(), 2)
         .unwrap();
     let held = hold(&adapter.cluster(cluster.urls()), 30).await;
-    expect_complete_list(&lister, &held).await;
+    assert_complete_listing(&lister, &held).await;
 }
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_second_master_is_found
+    listing_discovers_second_master
 );
-async fn a_second_master_is_found(adapter: Adapter) {
+async fn listing_discovers_second_master(adapter: Adapter) {
     let cluster = Cluster::with(2, &Options::new()).unwrap();
     move_all_slots(&cluster, 1, 0).await;
     let lister = adapter.cluster(cluster.urls());
@@ -232,14 +238,14 @@ async fn a_second_master_is_found(adapter: Adapter) {
         .move_slot(cluster.slot("order:7").unwrap(), 1)
         .unwrap();
     let held = hold(&adapter.cluster(cluster.urls()), 30).await;
-    expect_complete_list(&lister, &held).await;
+    assert_complete_listing(&lister, &held).await;
 }
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_cursor_for_other_masters_is_rejected
+    cursor_with_unknown_master_is_rejected
 );
-async fn a_cursor_for_other_masters_is_rejected(adapter: Adapter) {
+async fn cursor_with_unknown_master_is_rejected(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.cluster(cluster.urls());
     let held = hold(&node, 600).await;
@@ -258,8 +264,8 @@ async fn a_cursor_for_other_masters_is_rejected(adapter: Adapter) {
     let before = connections();
     let first = address(&cluster[masters_in_order(&cluster)[0]]);
     let mut errors = Vec::new();
-    for made_up in [&*elsewhere, "nowhere:1", "nowhere", ""] {
-        let cursor = Cursor::new(from.replace(&first, made_up).into_bytes());
+    for forged in [&*elsewhere, "nowhere:1", "nowhere", ""] {
+        let cursor = Cursor::new(from.replace(&first, forged).into_bytes());
         errors.push(node.list("order:", Some(&cursor)).await.unwrap_err());
         assert!(grants_lock(&node).await);
     }
@@ -281,21 +287,21 @@ async fn a_cursor_for_other_masters_is_rejected(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "cluster"]
-    listing_fails_if_a_master_is_replaced_meanwhile
+    listing_fails_after_failover_between_pages
 );
-async fn listing_fails_if_a_master_is_replaced_meanwhile(adapter: Adapter) {
-    for turn in [0, 2] {
+async fn listing_fails_after_failover_between_pages(adapter: Adapter) {
+    for position in [0, 2] {
         let cluster = Cluster::start().unwrap();
         let node = adapter.cluster(cluster.urls());
         let held = hold(&node, 1_200).await;
         let from = second_page(&node).await;
-        let place = masters_in_order(&cluster)[turn];
-        let _new = cluster.replace(place).unwrap();
+        let index = masters_in_order(&cluster)[position];
+        let _new = cluster.replace(index).unwrap();
 
-        // The client does not know about the change, and the former master still answers.
+        // The client hasn't seen the failover yet, and the former master still responds.
         let error = list(&node, Some(from.clone())).await.unwrap_err();
         assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
-        // The client notices it after a while.
+        // The client eventually picks up the new topology.
         until(
             TEST_TIMEOUT,
             async || matches!(list(&node, None).await, Ok((all, _)) if all == held),
@@ -311,9 +317,9 @@ async fn listing_fails_if_a_master_is_replaced_meanwhile(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "cluster"]
-    listing_fails_while_keys_are_moving
+    listing_fails_during_key_migration
 );
-async fn listing_fails_while_keys_are_moving(adapter: Adapter) {
+async fn listing_fails_during_key_migration(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.cluster(cluster.urls());
     let held = hold(&node, 30).await;
@@ -336,18 +342,18 @@ async fn listing_fails_while_keys_are_moving(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_failed_listing_keeps_the_connections
+    failed_listing_keeps_connections_open
 );
-async fn a_failed_listing_keeps_the_connections(adapter: Adapter) {
+async fn failed_listing_keeps_connections_open(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.cluster(cluster.urls());
     hold(&node, 30).await;
     let [target, source, third] = masters_in_order(&cluster)[..] else {
-        panic!("there are not three masters")
+        panic!("expected three masters")
     };
-    let is_there = |name: &str| cluster.owner(cluster.slot(name).unwrap()).unwrap() == source;
+    let is_on_source = |name: &str| cluster.owner(cluster.slot(name).unwrap()).unwrap() == source;
     let mut orders = (0..30).map(|number| format!("order:{number}"));
-    let order = orders.find(|name| is_there(name)).unwrap();
+    let order = orders.find(|name| is_on_source(name)).unwrap();
     cluster
         .begin_move(cluster.slot(&order).unwrap(), target)
         .unwrap();
@@ -376,7 +382,7 @@ async fn listing_fails_if_the_cluster_is_down(adapter: Adapter) {
     let mut cluster = Cluster::start().unwrap();
     hold(&adapter.cluster(cluster.urls()), 30).await;
     let page = |server: &Server| {
-        let words = [
+        let command = [
             "EVAL",
             include_str!("../../../redlock-redis/src/scripts/list.lua"),
             "0",
@@ -386,10 +392,12 @@ async fn listing_fails_if_the_cluster_is_down(adapter: Adapter) {
             "1024",
             "0",
         ];
-        server.cmd::<()>(&words).map_err(|error| error.to_string())
+        server
+            .cmd::<()>(&command)
+            .map_err(|error| error.to_string())
     };
     page(&cluster[0]).unwrap();
-    // With this timeout from the start, a busy machine could take the cluster down too early.
+    // Only lower the timeout now, or a loaded machine could take the cluster down too early.
     for server in cluster.iter() {
         server
             .cmd::<()>(&["CONFIG", "SET", "cluster-node-timeout", "500"])
@@ -402,7 +410,7 @@ async fn listing_fails_if_the_cluster_is_down(adapter: Adapter) {
     .await;
 }
 
-/// The masters of a cluster, as a subject of the conformance suite.
+/// Adapts a cluster to the conformance suite.
 struct Masters<'a> {
     adapter: Adapter,
     cluster: &'a Cluster,
@@ -421,9 +429,9 @@ impl Subject for Masters<'_> {
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_cluster_conforms_to_the_rules_for_lists
+    cluster_passes_list_and_reset_conformance_rules
 );
-async fn a_cluster_conforms_to_the_rules_for_lists(adapter: Adapter) {
+async fn cluster_passes_list_and_reset_conformance_rules(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     for rule in RULES {
         for master in cluster.iter() {
@@ -454,9 +462,9 @@ const RULES: [&str; 8] = [
 
 each_adapter!(
     #[ignore = "cluster"]
-    masters_that_report_no_host_are_checked_and_listed
+    masters_with_unknown_endpoints_are_checked_and_listed
 );
-async fn masters_that_report_no_host_are_checked_and_listed(adapter: Adapter) {
+async fn masters_with_unknown_endpoints_are_checked_and_listed(adapter: Adapter) {
     let options = Options::new().args(["--cluster-preferred-endpoint-type", "unknown-endpoint"]);
     let cluster = Cluster::with(3, &options).unwrap();
     for (name, value) in [("maxmemory", "1gb"), ("maxmemory-policy", "volatile-lru")] {
@@ -470,10 +478,11 @@ async fn masters_that_report_no_host_are_checked_and_listed(adapter: Adapter) {
     assert!(reports_eviction(&node));
 }
 
-/// The server reports an empty host. `fred` would connect to that, so it needs an announced one.
+/// A lone server reports an empty host. `fred` would try to connect to that, so it needs the server
+/// to announce an IP address.
 #[tokio::test]
 #[ignore = "cluster"]
-async fn a_cluster_of_one_server_is_listed() {
+async fn listing_works_on_single_server_cluster() {
     let announced = Options::new().args(["--cluster-announce-ip", "127.0.0.1"]);
     for (adapter, options) in [
         (Adapter::REDIS_RS, Options::new()),

@@ -1,4 +1,5 @@
-//! A cluster of three masters as one node.
+//! Verifies that a real three-master Redis Cluster behaves as a single node with each client
+//! library.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -26,9 +27,9 @@ use crate::support::{
 
 each_adapter!(
     #[ignore = "cluster"]
-    only_resources_of_one_slot_can_be_locked_together
+    multi_lock_requires_single_hash_slot
 );
-async fn only_resources_of_one_slot_can_be_locked_together(adapter: Adapter) {
+async fn multi_lock_requires_single_hash_slot(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.cluster(cluster.urls());
     let mine = token("mine");
@@ -63,23 +64,29 @@ async fn only_resources_of_one_slot_can_be_locked_together(adapter: Adapter) {
         assert_eq!(notification.next, None);
     }
 
-    let apart = set(&["{x}:a", "{y}:a"]);
+    let cross_slot = set(&["{x}:a", "{y}:a"]);
     let errors = [
-        node.acquire(&apart, &mine, ttl(HOUR)).await.unwrap_err(),
-        node.extend(&apart, &mine, ttl(HOUR)).await.unwrap_err(),
-        node.release(&apart, &mine).await.unwrap_err(),
-        node.release_and_notify(&apart, &mine).await.unwrap_err(),
+        node.acquire(&cross_slot, &mine, ttl(HOUR))
+            .await
+            .unwrap_err(),
+        node.extend(&cross_slot, &mine, ttl(HOUR))
+            .await
+            .unwrap_err(),
+        node.release(&cross_slot, &mine).await.unwrap_err(),
+        node.release_and_notify(&cross_slot, &mine)
+            .await
+            .unwrap_err(),
     ];
     for error in errors {
         assert_eq!(
             (error.kind(), error.delivery()),
             (FailureKind::Misconfigured, Delivery::NotSent)
         );
-        let said = error.to_string();
+        let message = error.to_string();
         assert!(
-            said.contains(r#""{x}:a" and "{y}:a" cannot be locked together"#)
-                && said.contains("different slots"),
-            "{said}"
+            message.contains(r#""{x}:a" and "{y}:a" cannot be locked together"#)
+                && message.contains("different slots"),
+            "{message}"
         );
     }
 
@@ -90,8 +97,8 @@ async fn only_resources_of_one_slot_can_be_locked_together(adapter: Adapter) {
     assert!(error.to_string().contains("different slots"), "{error}");
 }
 
-each_adapter!(sync durability_and_a_quarantine_are_errors_that_name_an_alternative);
-fn durability_and_a_quarantine_are_errors_that_name_an_alternative(adapter: Adapter) {
+each_adapter!(sync durability_and_quarantine_are_rejected_with_hint);
+fn durability_and_quarantine_are_rejected_with_hint(adapter: Adapter) {
     let node = adapter.cluster(["redis://h"]);
     let quarantine = RestartPolicy::Quarantine { max_ttl: ttl(HOUR) };
     for error in [
@@ -110,13 +117,13 @@ fn durability_and_a_quarantine_are_errors_that_name_an_alternative(adapter: Adap
 
 each_adapter!(
     #[ignore = "cluster"]
-    each_master_counts_for_fencing_tokens
+    fencing_tokens_increase_on_every_master
 );
-async fn each_master_counts_for_fencing_tokens(adapter: Adapter) {
+async fn fencing_tokens_increase_on_every_master(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.cluster(cluster.urls());
     let mine = token("mine");
-    for name in (0..3).map(|place| name_on(&cluster, place)) {
+    for name in (0..3).map(|index| name_on(&cluster, index)) {
         for name in [
             name.clone(),
             format!("{{{name}}}:more"),
@@ -146,13 +153,13 @@ async fn each_master_counts_for_fencing_tokens(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "cluster"]
-    locks_on_each_master_can_be_reset
+    reset_works_on_every_master
 );
-async fn locks_on_each_master_can_be_reset(adapter: Adapter) {
+async fn reset_works_on_every_master(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.cluster(cluster.urls());
     let mine = token("mine");
-    for name in (0..3).map(|place| resource(&name_on(&cluster, place))) {
+    for name in (0..3).map(|index| resource(&name_on(&cluster, index))) {
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
         assert_eq!(node.reset(&name).await.unwrap().as_ref(), Some(&mine));
         assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
@@ -161,9 +168,9 @@ async fn locks_on_each_master_can_be_reset(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "cluster"]
-    all_keys_of_a_resource_share_a_slot_with_any_key_prefix
+    resource_keys_share_slot_with_any_key_prefix
 );
-async fn all_keys_of_a_resource_share_a_slot_with_any_key_prefix(adapter: Adapter) {
+async fn resource_keys_share_slot_with_any_key_prefix(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     for prefix in ["app:", "{app}:", "a}"] {
         let builder = Redlock::builder()
@@ -183,9 +190,9 @@ async fn all_keys_of_a_resource_share_a_slot_with_any_key_prefix(adapter: Adapte
 
 each_adapter!(
     #[ignore = "cluster"]
-    each_master_of_a_cluster_is_checked_for_eviction
+    eviction_check_covers_every_master
 );
-async fn each_master_of_a_cluster_is_checked_for_eviction(adapter: Adapter) {
+async fn eviction_check_covers_every_master(adapter: Adapter) {
     let cluster = Cluster::with(3, &Options::new().persistent()).unwrap();
     assert!(grants_lock_on(&adapter.cluster(cluster.urls()).strict(), "r").await);
     for setting in [["maxmemory", "100mb"], ["maxmemory-policy", "allkeys-lru"]] {
@@ -214,14 +221,14 @@ async fn each_master_of_a_cluster_is_checked_for_eviction(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_release_on_one_master_notifies_subscribers_on_all
+    release_on_any_master_notifies_all_subscribers
 );
-async fn a_release_on_one_master_notifies_subscribers_on_all(adapter: Adapter) {
+async fn release_on_any_master_notifies_all_subscribers(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
-    // Each node subscribes on the first server that answers.
+    // Each node subscribes on the first server that responds.
     let holder = adapter.cluster(cluster.urls());
     let waiters = [0, 1, 2].map(|_| adapter.cluster(cluster.urls()));
-    let mut names: Vec<_> = (0..3).map(|place| name_on(&cluster, place)).collect();
+    let mut names: Vec<_> = (0..3).map(|index| name_on(&cluster, index)).collect();
     names.extend(["{a}b", "a}b{", "{}"].map(String::from));
     for name in names {
         let name = resource(&name);
@@ -255,7 +262,7 @@ async fn values_are_cached_on_all_masters(adapter: Adapter) {
     let mut owners = HashSet::new();
     for key in (0..30).flat_map(|n| [format!("k{n}"), format!("{{k{n}}}:more"), format!("}}k{n}")])
     {
-        // The value looks like a redirection.
+        // Use a value that could be mistaken for an `ASK` redirection.
         let value = format!("ASK for {key}").into_bytes();
         cache.write(&key, &value, ttl(HOUR)).await.unwrap();
         let cached = cache.read(&key).await.unwrap();
@@ -271,9 +278,9 @@ async fn values_are_cached_on_all_masters(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "cluster"]
-    requests_that_are_not_polled_do_not_jam_the_connection
+    unpolled_requests_do_not_block_connection
 );
-async fn requests_that_are_not_polled_do_not_jam_the_connection(adapter: Adapter) {
+async fn unpolled_requests_do_not_block_connection(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     crate::support::assert_unpolled_requests_do_not_block(&adapter.cluster(cluster.urls())).await;
 }

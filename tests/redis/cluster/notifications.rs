@@ -1,6 +1,8 @@
-//! A release in a cluster publishes only if the lock has waiters.
+//! Verifies release notifications against a real Redis Cluster, where a release only publishes if
+//! the lock has waiters.
 //!
-//! Waiters of every kind use one of two forms of subscription: with the ID of a ticket, or without.
+//! Every kind of waiter subscribes either with or without a ticket ID, so those are the two cases
+//! to cover.
 
 use futures::{StreamExt, stream::BoxStream};
 use redlock_core::{LockNode, Notification, Redlock};
@@ -15,8 +17,8 @@ use tokio::time::timeout;
 
 use crate::support::{HOUR, resource, token, ttl};
 
-/// How many published messages the servers have sent to each other.
-fn messages(cluster: &Cluster) -> u64 {
+/// Returns the number of pub/sub messages sent over the cluster bus.
+fn published_messages(cluster: &Cluster) -> u64 {
     let infos = cluster
         .iter()
         .map(|server| server.cmd::<String>(&["CLUSTER", "INFO"]).unwrap());
@@ -38,7 +40,7 @@ async fn assert_release_notifies(
     node: &AnyNode,
     stream: &mut BoxStream<'_, Notification>,
 ) {
-    let before = messages(cluster);
+    let before = published_messages(cluster);
     let operation = redlock_core::Operation::Release { notify: true };
     node.call(&redlock_core::Request::new(
         resource("r"),
@@ -47,15 +49,15 @@ async fn assert_release_notifies(
     ))
     .await
     .unwrap();
-    assert_eq!(messages(cluster), before + 2);
+    assert_eq!(published_messages(cluster), before + 2);
     timeout(TEST_TIMEOUT, stream.next()).await.unwrap().unwrap();
 }
 
 each_adapter!(
     #[ignore = "cluster"]
-    free_locks_send_no_message_between_servers
+    uncontended_locks_publish_nothing_on_cluster_bus
 );
-async fn free_locks_send_no_message_between_servers(adapter: Adapter) {
+async fn uncontended_locks_publish_nothing_on_cluster_bus(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let redlock = Redlock::builder()
         .node(adapter.cluster(cluster.urls()))
@@ -72,7 +74,7 @@ async fn free_locks_send_no_message_between_servers(adapter: Adapter) {
         assert!(guard.release().await.is_released());
     }
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
-    assert_eq!(messages(&cluster), 0);
+    assert_eq!(published_messages(&cluster), 0);
 }
 
 each_adapter!(
@@ -92,7 +94,7 @@ async fn subscribers_are_notified_before_during_and_after_resharding(adapter: Ad
         acquire(&node).await;
         cluster.begin_move(slot, target).unwrap();
         assert_release_notifies(&cluster, &node, &mut stream).await;
-        // Now the key is on the new master, and the subscriber flag on the old one.
+        // This puts the key on the new master while the subscriber flag is still on the old one.
         acquire(&node).await;
         assert_release_notifies(&cluster, &node, &mut stream).await;
 
@@ -104,11 +106,9 @@ async fn subscribers_are_notified_before_during_and_after_resharding(adapter: Ad
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_user_without_access_to_subscriber_flags_publishes_and_stays_subscribed
+    notifications_work_when_acl_denies_subscriber_flags
 );
-async fn a_user_without_access_to_subscriber_flags_publishes_and_stays_subscribed(
-    adapter: Adapter,
-) {
+async fn notifications_work_when_acl_denies_subscriber_flags(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     for server in cluster.iter() {
         server
@@ -125,15 +125,15 @@ async fn a_user_without_access_to_subscriber_flags_publishes_and_stays_subscribe
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_semaphore_finds_its_free_permits_while_its_slot_moves
+    semaphore_finds_free_permits_during_slot_migration
 );
-async fn a_semaphore_finds_its_free_permits_while_its_slot_moves(adapter: Adapter) {
+async fn semaphore_finds_free_permits_during_slot_migration(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let redlock = Redlock::builder()
         .node(adapter.cluster(cluster.urls()))
         .build()
         .unwrap();
-    // The permits of the second name are in different slots.
+    // The second name's permits hash to different slots.
     for name in ["s", "{}"] {
         let semaphore = redlock.semaphore(name, 3);
         let permits = semaphore.acquire_many(2).await.unwrap();

@@ -1,4 +1,5 @@
-//! Clusters, where the `redis` crate routes the commands and survives the loss of a master.
+//! Verifies the `redis` crate's adapter against a real Redis Cluster, including command routing and
+//! recovery from the loss of a master.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -15,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::support::{
     HOUR, RECOVERY_TIMEOUT,
-    cluster::{disconnect_clients, grants_lock_on, name_on, partial},
+    cluster::{disconnect_clients, grants_lock_on, name_on, partial_coverage_cluster},
     exists, resource, token, ttl, until,
 };
 
@@ -25,7 +26,7 @@ fn node(cluster: &Cluster) -> RedisNode {
 
 #[tokio::test]
 #[ignore = "cluster"]
-async fn a_borrowed_cluster_connection_supports_neither_a_quarantine_nor_durability() {
+async fn borrowed_connection_rejects_quarantine_and_durability() {
     let cluster = Cluster::start().unwrap();
     let client = ClusterClient::builder(cluster.urls()).connection_timeout(TEST_TIMEOUT);
     let connection = client
@@ -107,8 +108,8 @@ async fn resources_on_all_masters_can_be_locked() {
 
 #[tokio::test]
 #[ignore = "cluster"]
-async fn a_dead_master_affects_only_its_own_resources() {
-    let mut cluster = partial();
+async fn dead_master_affects_only_its_own_resources() {
+    let mut cluster = partial_coverage_cluster();
     let node = node(&cluster);
     let lost = name_on(&cluster, 0);
     let kept = name_on(&cluster, 1);
@@ -123,7 +124,7 @@ async fn a_dead_master_affects_only_its_own_resources() {
     }
     until(RECOVERY_TIMEOUT, || grants_lock_on(&node, &kept)).await;
     cluster[0].restart().unwrap();
-    // The server joins the cluster after two seconds.
+    // The server takes two seconds to rejoin the cluster.
     cluster.wait_until_ok().unwrap();
     until(RECOVERY_TIMEOUT, || grants_lock_on(&node, &lost)).await;
 }
@@ -133,7 +134,7 @@ async fn a_dead_master_affects_only_its_own_resources() {
 #[tokio::test]
 #[ignore = "cluster"]
 async fn redirection_to_dead_master_is_not_reported_as_unsent() {
-    let mut cluster = partial();
+    let mut cluster = partial_coverage_cluster();
     let node = node(&cluster);
     let name = resource(&name_on(&cluster, 0));
     node.check().await.unwrap();
@@ -164,14 +165,14 @@ async fn error_reply_to_resend_does_not_disable_resending() {
 #[tokio::test]
 #[ignore = "cluster"]
 async fn cancelled_acquire_is_not_resent_after_its_release() {
-    let cluster = partial();
+    let cluster = partial_coverage_cluster();
     let node = node(&cluster);
     let name = resource(&name_on(&cluster, 0));
     let mine = token("mine");
     node.check().await.unwrap();
     disconnect_clients(&cluster);
     // The resend waits for every master to reconnect, so pausing them holds it back.
-    cluster.iter().for_each(Server::stop);
+    cluster.iter().for_each(Server::suspend);
     let acquire = node.acquire(&name, &mine, ttl(HOUR));
     let vote = timeout(Duration::from_millis(300), acquire).await;
     assert!(vote.is_err(), "{vote:?}");
@@ -189,8 +190,8 @@ async fn cancelled_acquire_is_not_resent_after_its_release() {
 
 #[tokio::test]
 #[ignore = "cluster"]
-async fn a_master_that_hangs_affects_only_its_own_resources() {
-    let cluster = partial();
+async fn unresponsive_master_affects_only_its_own_resources() {
+    let cluster = partial_coverage_cluster();
     let node = node(&cluster).response_timeout(Duration::from_millis(100));
     let lost = name_on(&cluster, 0);
     let kept = name_on(&cluster, 1);
@@ -198,14 +199,14 @@ async fn a_master_that_hangs_affects_only_its_own_resources() {
         until(TEST_TIMEOUT, || grants_lock_on(&node, name)).await;
     }
     let before = cluster[0].calls("set").unwrap();
-    cluster[0].stop();
+    cluster[0].suspend();
     let name = resource(&lost);
     let mine = token("mine");
-    let late = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-    assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
-    assert_eq!(late.delivery(), Delivery::Unknown);
-    let late = node.release(&name, &mine).await.unwrap_err();
-    assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
+    let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::TimedOut, "{error}");
+    assert_eq!(error.delivery(), Delivery::Unknown);
+    let error = node.release(&name, &mine).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::TimedOut, "{error}");
     until(RECOVERY_TIMEOUT, || grants_lock_on(&node, &kept)).await;
     cluster[0].resume();
     until(TEST_TIMEOUT, async || node.inspect(&name).await.is_ok()).await;
@@ -222,38 +223,38 @@ async fn a_master_that_hangs_affects_only_its_own_resources() {
 
 #[tokio::test]
 #[ignore = "cluster"]
-async fn one_reachable_server_is_enough_to_find_the_cluster() {
-    let mut cluster = partial();
+async fn one_reachable_seed_is_enough_to_discover_cluster() {
+    let mut cluster = partial_coverage_cluster();
     let kept = name_on(&cluster, 1);
-    // Otherwise, the last master stops serving ten seconds after it has lost the others.
+    // Without this, the last master would stop serving ten seconds after losing its peers.
     cluster[1]
         .cmd::<()>(&["CONFIG", "SET", "cluster-node-timeout", "600000"])
         .unwrap();
     cluster[0].kill();
     let node = node(&cluster);
     until(TEST_TIMEOUT, || grants_lock_on(&node, &kept)).await;
-    cluster[2].stop();
+    cluster[2].suspend();
     let node = RedisNode::open(cluster_url(cluster.urls())).unwrap();
     until(TEST_TIMEOUT, || grants_lock_on(&node, &kept)).await;
 }
 
 #[tokio::test]
 #[ignore = "cluster"]
-async fn subscriptions_continue_on_another_server() {
-    let mut cluster = partial();
+async fn resubscribe_succeeds_after_subscription_server_crashes() {
+    let mut cluster = partial_coverage_cluster();
     let node = node(&cluster);
     let name = resource(&name_on(&cluster, 2));
     let mut notifications = node.subscribe_to(&name, None).await.unwrap();
-    let has_subscriber = |place: usize| {
-        let clients: String = cluster[place]
+    let has_subscriber = |index: usize| {
+        let clients: String = cluster[index]
             .cmd(&["CLIENT", "LIST", "TYPE", "pubsub"])
             .unwrap();
         !clients.is_empty()
     };
-    let place = (0..3).find(|place| has_subscriber(*place)).unwrap();
-    // A subscriber sets a flag beside the lock, so the lock's own master must be up.
-    let name = resource(&name_on(&cluster, (place + 1) % 3));
-    cluster[place].kill();
+    let index = (0..3).find(|index| has_subscriber(*index)).unwrap();
+    // Subscribing sets a flag in the lock's slot, so pick a lock whose master stays up.
+    let name = resource(&name_on(&cluster, (index + 1) % 3));
+    cluster[index].kill();
     assert_eq!(
         timeout(TEST_TIMEOUT, notifications.next()).await.unwrap(),
         None
@@ -265,7 +266,7 @@ async fn subscriptions_continue_on_another_server() {
 }
 
 #[tokio::test]
-async fn a_server_without_cluster_support_is_rejected() {
+async fn server_without_cluster_support_is_rejected() {
     let server = Server::start().unwrap();
     let node = with_test_timeouts(RedisNode::open(cluster_url([server.url()])).unwrap());
     let error = node.inspect(&resource("r")).await.unwrap_err();
@@ -278,12 +279,12 @@ async fn a_server_without_cluster_support_is_rejected() {
 
 #[tokio::test]
 #[ignore = "cluster"]
-async fn a_cluster_client_locks_on_all_masters() {
+async fn cluster_client_locks_on_every_master() {
     let cluster = Cluster::start().unwrap();
     let client = ClusterClient::new(cluster.urls()).unwrap();
     let node = with_test_timeouts(RedisNode::new(client).unwrap());
-    for place in 0..cluster.len() {
-        assert!(grants_lock_on(&node, &name_on(&cluster, place)).await);
+    for index in 0..cluster.len() {
+        assert!(grants_lock_on(&node, &name_on(&cluster, index)).await);
     }
     let listener = redis::Client::open(cluster[0].url()).unwrap();
     let node = node.subscribe_with(listener).unwrap();
@@ -297,14 +298,14 @@ async fn a_cluster_client_locks_on_all_masters() {
 }
 
 #[tokio::test]
-async fn the_error_of_a_cluster_client_contains_no_password() {
+async fn cluster_client_auth_error_does_not_leak_password() {
     let server = Server::start().unwrap();
     let url = format!("redis://:hunter2@127.0.0.1:{}", server.port());
     let node = with_test_timeouts(RedisNode::new(ClusterClient::new([url]).unwrap()).unwrap());
     let error = node.check().await.unwrap_err();
-    let shown = format!("{error} {error:?} {node:?}");
+    let output = format!("{error} {error:?} {node:?}");
     assert!(
-        shown.contains("credentials") && !shown.contains("hunter2"),
-        "{shown}"
+        output.contains("credentials") && !output.contains("hunter2"),
+        "{output}"
     );
 }

@@ -1,4 +1,4 @@
-//! Slots that move between the masters of a cluster.
+//! Verifies that locks keep working while a real Redis Cluster migrates slots between masters.
 
 use std::time::Duration;
 
@@ -22,15 +22,15 @@ use tokio::time::{sleep, timeout};
 
 use crate::managed::support::{cluster_url, has_subscriber, hour, redlock, until};
 
-/// The slot of a name, and the masters that it moves between.
-struct Move<'a> {
+/// A slot migration in progress.
+struct Migration<'a> {
     cluster: &'a Cluster,
     slot: u16,
     source: usize,
     target: usize,
 }
 
-impl<'a> Move<'a> {
+impl<'a> Migration<'a> {
     fn begin(cluster: &'a Cluster, name: &str) -> Self {
         let slot = cluster.slot(name).unwrap();
         let source = cluster.owner(slot).unwrap();
@@ -44,14 +44,14 @@ impl<'a> Move<'a> {
         }
     }
 
-    fn key(&self, key: &str) {
+    fn migrate_key(&self, key: &str) {
         let port = self.cluster[self.target].port().to_string();
         self.cluster[self.source]
             .cmd::<()>(&["MIGRATE", "127.0.0.1", &port, key, "0", "60000"])
             .unwrap();
     }
 
-    /// The name of a resource in another slot of the target.
+    /// Returns a resource in a slot that the target already owns.
     fn name_on_target(&self) -> Resource {
         let owner = |name: &str| {
             self.cluster
@@ -69,13 +69,13 @@ impl<'a> Move<'a> {
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_lock_and_its_waiter_survive_a_slow_migration,
+    lock_and_waiters_survive_slow_migration,
     flavor = "multi_thread",
     worker_threads = 2
 );
-/// The fenced waiter needs the lock and its counter on one master, so it gets `TRYAGAIN` all the
-/// time.
-async fn a_lock_and_its_waiter_survive_a_slow_migration(adapter: Adapter) {
+/// The fenced waiter needs the lock and its counter on the same master, so it gets `TRYAGAIN`
+/// throughout the migration.
+async fn lock_and_waiters_survive_slow_migration(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let client = || redlock(adapter.open(&cluster_url(&cluster)));
     let guard = client().lock("r").fenced().await.unwrap();
@@ -94,12 +94,15 @@ async fn a_lock_and_its_waiter_survive_a_slow_migration(adapter: Adapter) {
     })
     .await;
 
-    let moving = Move::begin(&cluster, "r");
-    moving.key("r");
+    let migration = Migration::begin(&cluster, "r");
+    migration.migrate_key("r");
     sleep(Duration::from_secs(12)).await;
-    assert!(guard.is_valid(), "the TTL is ten seconds");
+    assert!(
+        guard.is_valid(),
+        "the lock was not renewed past its 10 s TTL"
+    );
     assert!(!fenced.is_finished() && !plain.is_finished());
-    moving.assign_to_target();
+    migration.assign_to_target();
 
     assert!(guard.release().await.is_released());
     for waiter in [fenced, plain] {
@@ -113,30 +116,30 @@ async fn a_lock_and_its_waiter_survive_a_slow_migration(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_free_resource_can_be_locked_while_its_slot_moves,
+    acquire_succeeds_during_slot_migration,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_free_resource_can_be_locked_while_its_slot_moves(adapter: Adapter) {
+async fn acquire_succeeds_during_slot_migration(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let [first, second] = [(); 2].map(|()| redlock(adapter.open(&cluster_url(&cluster))));
     first.check().await.unwrap();
-    let moving = Move::begin(&cluster, "r");
+    let migration = Migration::begin(&cluster, "r");
     let guard = first.lock("r").try_acquire().await.unwrap().unwrap();
-    assert_eq!(cluster[moving.target].keys().unwrap(), ["r"]);
+    assert_eq!(cluster[migration.target].keys().unwrap(), ["r"]);
     assert!(second.lock("r").try_acquire().await.unwrap().is_none());
-    moving.assign_to_target();
+    migration.assign_to_target();
     assert!(second.lock("r").try_acquire().await.unwrap().is_none());
     assert!(guard.release().await.is_released());
 }
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_moved_lock_is_extended_while_its_new_master_is_busy,
+    migrated_lock_is_extended_while_target_is_under_load,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_moved_lock_is_extended_while_its_new_master_is_busy(adapter: Adapter) {
+async fn migrated_lock_is_extended_while_target_is_under_load(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.open(&cluster_url(&cluster));
     let name = Resource::new("r").unwrap();
@@ -145,9 +148,9 @@ async fn a_moved_lock_is_extended_while_its_new_master_is_busy(adapter: Adapter)
         node.acquire(&name, &token, hour()).await.unwrap(),
         Vote::granted()
     );
-    let moving = Move::begin(&cluster, "r");
-    moving.key("r");
-    let other = moving.name_on_target();
+    let migration = Migration::begin(&cluster, "r");
+    migration.migrate_key("r");
+    let other = migration.name_on_target();
     let traffic = join_all((0..16).map(async |_| {
         loop {
             node.inspect(&other).await.unwrap();
@@ -169,11 +172,11 @@ async fn a_moved_lock_is_extended_while_its_new_master_is_busy(adapter: Adapter)
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_redirection_does_not_change_the_reply_to_another_command,
+    redirection_does_not_mix_up_replies,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_redirection_does_not_change_the_reply_to_another_command(adapter: Adapter) {
+async fn redirection_does_not_mix_up_replies(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.open(&cluster_url(&cluster));
     let redirected = async || {
@@ -188,26 +191,27 @@ async fn a_redirection_does_not_change_the_reply_to_another_command(adapter: Ada
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "cluster"]
-async fn a_redirection_on_the_program_s_fred_client_does_not_change_the_reply_to_a_lock() {
+async fn redirection_on_application_fred_client_does_not_mix_up_replies() {
     let cluster = Cluster::start().unwrap();
     let config = Config::from_url(&cluster_url(&cluster)).unwrap();
     let client = Builder::from_config(config).build().unwrap();
     client.init().await.unwrap();
-    // `fred` may never answer a command that it has redirected.
+    // `fred` may never complete a command that was redirected.
     let limit = Duration::from_millis(200);
     let node = with_test_timeouts(FredNode::new(client.clone()).unwrap());
     let redirected = async || drop(timeout(limit, client.get::<Option<String>, _>("moving")).await);
     assert_held_lock_is_refused(&cluster, &node, redirected).await;
 }
 
-/// Asks for a held lock, while other commands are redirected to the master that has it.
+/// Asserts that acquiring a held lock is refused while other commands are being redirected to its
+/// master.
 async fn assert_held_lock_is_refused(
     cluster: &Cluster,
     node: &impl LockNode,
     redirected: impl AsyncFn(),
 ) {
-    let moving = Move::begin(cluster, "moving");
-    let held = moving.name_on_target();
+    let migration = Migration::begin(cluster, "moving");
+    let held = migration.name_on_target();
     let [holder, other] =
         ["holder", "other"].map(|token| Token::from_bytes(token.as_bytes()).unwrap());
     assert_eq!(
@@ -215,8 +219,8 @@ async fn assert_held_lock_is_refused(
         Vote::granted()
     );
     for _ in 0..10 {
-        // The pause keeps the acquire unanswered until the redirection has arrived.
-        cluster[moving.target]
+        // The pause keeps the acquire in flight until the redirection arrives.
+        cluster[migration.target]
             .cmd::<()>(&["CLIENT", "PAUSE", "50"])
             .unwrap();
         let (vote, ()) = tokio::join!(node.acquire(&held, &other, hour()), redirected());

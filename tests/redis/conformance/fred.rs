@@ -1,6 +1,6 @@
-//! `FredNode` from a URL.
+//! Runs the conformance suite against a real Redis server for a `FredNode` opened from a URL.
 
 use super::on_server::OnServer;
 use crate::connections::kind::Kind;
 
-redlock_testkit::conformance_tests!(OnServer::of(Kind::FredUrl));
+redlock_testkit::conformance_tests!(OnServer::from_kind(Kind::FredUrl));

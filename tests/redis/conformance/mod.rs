@@ -1,5 +1,7 @@
-//! The conformance suite of `redlock-testkit`, for all nodes on Redis. For the main nodes, each
-//! rule is a test. A new adapter needs a `Kind`, and a test in `connections`.
+//! Runs the `redlock-testkit` conformance suite against real servers for every kind of Redis node.
+//!
+//! The main node types get one test per rule. To cover a new adapter, add a `Kind` variant and a
+//! test in `connections`.
 
 mod connections;
 mod fred;

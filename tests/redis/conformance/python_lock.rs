@@ -1,4 +1,5 @@
-//! `PythonLockNode`. Its keys have a prefix.
+//! Runs the conformance suite against a real Redis server for `PythonLockNode`, which prefixes its
+//! keys with `lock:`.
 
 use std::{sync::Arc, time::Duration};
 

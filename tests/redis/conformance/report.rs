@@ -1,4 +1,4 @@
-//! A table of all rules and the main nodes. This command prints it:
+//! Runs every conformance rule on the main node types against real servers. To see the table:
 //!
 //! `cargo test --workspace --test redis -- --ignored --nocapture report::`
 
@@ -11,8 +11,8 @@ use crate::connections::kind::Kind;
 #[ignore = "slow"]
 async fn exhaustive_report() {
     let columns = [
-        Report::run("redis-rs", async || OnServer::of(Kind::RedisUrl)).await,
-        Report::run("fred", async || OnServer::of(Kind::FredUrl)).await,
+        Report::run("redis-rs", async || OnServer::from_kind(Kind::RedisUrl)).await,
+        Report::run("fred", async || OnServer::from_kind(Kind::FredUrl)).await,
         Report::run("python lock", async || python_lock::subject()).await,
     ];
     let report = columns.into_iter().fold(Report::default(), Report::merge);

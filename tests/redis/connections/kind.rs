@@ -1,4 +1,4 @@
-//! The clients, pools and connections that a node accepts: [`Kind`].
+//! Opens nodes from each supported [`Kind`] of client, pool and connection.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,41 +16,41 @@ use redlocks::{
     },
     settings::RestartPolicy,
 };
-use redlocks_tests::outages::Failed;
+use redlocks_tests::outages::BoxError;
 
 /// What a node is created from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     RedisUrl,
     RedisClient,
-    /// With a client for notifications.
+    /// Paired with a `Client` for notifications.
     ConnectionManager,
     MultiplexedConnection,
     ClusterConnection,
-    /// With a client for notifications.
+    /// Paired with a `Client` for notifications.
     Deadpool,
     FredUrl,
     FredConfig,
 }
 
-/// The timeouts of a node and of its client library.
+/// The timeouts to use for a node and its client library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Timeouts {
-    /// As in a real program. The test must tolerate timeouts.
+    /// The production defaults. Tests that use them must tolerate timeouts.
     Default,
-    /// Long enough for a busy machine.
+    /// Generous enough for a loaded machine.
     Long,
 }
 
 impl Kind {
-    /// Creates a node as a program would. A borrowed connection is closed after the node is
-    /// dropped.
+    /// Creates a node the way an application would. Dropping the node closes any connection that it
+    /// borrowed.
     pub(crate) async fn open(
         self,
         url: &str,
         timeouts: Timeouts,
         policy: RestartPolicy,
-    ) -> Result<Arc<dyn LockNode>, Failed> {
+    ) -> Result<Arc<dyn LockNode>, BoxError> {
         let redis = |node: RedisNode| configure(node, timeouts, policy);
         let fred = |node: FredNode| configure(node, timeouts, policy);
         let is_long = timeouts == Timeouts::Long;
@@ -64,9 +64,9 @@ impl Kind {
             Self::RedisUrl => redis(RedisNode::open(url)?),
             Self::RedisClient => redis(RedisNode::new(Client::open(url)?)?),
             Self::ConnectionManager => {
-                // By default, the pause between attempts grows to seconds, and the node cannot vote
-                // any earlier.
-                let mut config = ConnectionManagerConfig::new().set_max_delay(RECONNECT_PAUSE);
+                // The default reconnect backoff grows to several seconds, during which the node
+                // can't vote.
+                let mut config = ConnectionManagerConfig::new().set_max_delay(MAX_RECONNECT_DELAY);
                 if is_long {
                     config = config
                         .set_connection_timeout(None)
@@ -82,12 +82,14 @@ impl Kind {
                 redis(RedisNode::new(opened.await?)?)
             }
             Self::ClusterConnection => {
-                // By default, the pause between attempts grows to minutes.
+                // The default retry backoff grows to minutes.
                 let mut builder = ClusterClient::builder([url])
                     .min_retry_wait(1)
                     .max_retry_wait(10);
                 if is_long {
-                    builder = builder.connection_timeout(LONG).response_timeout(LONG);
+                    builder = builder
+                        .connection_timeout(LONG_TIMEOUT)
+                        .response_timeout(LONG_TIMEOUT);
                 }
                 redis(RedisNode::new(
                     builder.build()?.get_async_connection().await?,
@@ -104,18 +106,20 @@ impl Kind {
     }
 }
 
-/// Applies the settings to a node of any client library.
+/// Applies `timeouts` and `policy` to a node, whichever client library it uses.
 pub(crate) fn configure<C: Connection>(
     mut node: Node<C>,
     timeouts: Timeouts,
     policy: RestartPolicy,
-) -> Result<Arc<dyn LockNode>, Failed> {
+) -> Result<Arc<dyn LockNode>, BoxError> {
     if timeouts == Timeouts::Long {
-        node = node.connect_timeout(LONG).response_timeout(LONG);
+        node = node
+            .connect_timeout(LONG_TIMEOUT)
+            .response_timeout(LONG_TIMEOUT);
     }
     Ok(Arc::new(node.restart_policy(policy)?))
 }
 
-/// The longest pause of a borrowed client between attempts to connect.
-pub(crate) const RECONNECT_PAUSE: Duration = Duration::from_millis(20);
-const LONG: Duration = Duration::from_secs(60);
+/// The cap on a borrowed client's reconnect backoff.
+pub(crate) const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(20);
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,4 +1,5 @@
-//! Nodes on the client, pool or connection that a program already has.
+//! Verifies nodes built from the application's existing client, pool or connection, against real
+//! Redis servers.
 
 pub(crate) mod kind;
 mod mismatched_replies;

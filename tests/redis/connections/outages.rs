@@ -1,4 +1,5 @@
-//! Runs the outage suite for each kind of connection. The adapters run it for nodes from URLs.
+//! Runs the outage suite for each kind of connection, against a real Redis server behind a proxy.
+//! Nodes opened from URLs are covered by `faults::outages` and `tests/backends`.
 
 use std::time::Instant;
 
@@ -42,8 +43,8 @@ fn exhaustive_fred_config() {
     assert_survives_outages(Kind::FredConfig);
 }
 
-/// The suite does not apply to a cluster: its client connects to the addresses that the servers
-/// announce, and so bypasses the proxy. This test has the outages that need no proxy.
+/// The suite can't run on a cluster, whose client bypasses the proxy by connecting to the addresses
+/// that the servers announce. This test covers the outages that don't need a proxy.
 #[tokio::test]
 #[ignore = "cluster"]
 async fn cluster_connection() {
@@ -67,7 +68,7 @@ async fn cluster_connection() {
     };
     lock_and_release().await;
 
-    cluster[owner].stop();
+    cluster[owner].suspend();
     redlock.lock("job").try_acquire().await.unwrap_err();
     cluster[owner].resume();
     lock_and_release().await;
@@ -85,11 +86,11 @@ fn assert_survives_outages(kind: Kind) {
     };
     let mut failures = Vec::new();
     for outage in Outage::ALL {
-        if let Some(reason) = exemption(kind, outage) {
+        if let Some(reason) = skip_reason(kind, outage) {
             println!("{outage:?} does not apply: {reason}");
             continue;
         }
-        // The suite counts the tasks of its runtime.
+        // Use a fresh runtime, because the suite counts its tasks to detect leaks.
         let runtime = runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -102,27 +103,27 @@ fn assert_survives_outages(kind: Kind) {
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
-/// Why an outage does not apply to a kind of connection.
-fn exemption(kind: Kind, outage: Outage) -> Option<&'static str> {
+/// Returns the reason to skip `outage` for this kind of connection, if any.
+fn skip_reason(kind: Kind, outage: Outage) -> Option<&'static str> {
     let is_borrowed = matches!(kind, Kind::ConnectionManager | Kind::MultiplexedConnection);
     match outage {
         _ if !is_borrowed => None,
         Outage::AbsentAtStart | Outage::WrongPassword => {
-            Some("the program cannot connect, so it has no connection to lend")
+            Some("the application cannot connect, so it has no connection to lend")
         }
         Outage::Failover | Outage::DeadConnection | Outage::DeadConnectionWhileReading => {
-            Some("the connection stays open, and only the program's client can replace it")
+            Some("the connection stays open, and only the application's client can replace it")
         }
         Outage::Killed
         | Outage::Refused
-        | Outage::CutInReply
+        | Outage::CutMidReply
         | Outage::LostReplies
         | Outage::LostRequests
         | Outage::LateRequest
         | Outage::ClosedWhileIdle
             if kind == Kind::MultiplexedConnection =>
         {
-            Some("the connection ends, and this kind never reconnects")
+            Some("the connection closes, and this kind never reconnects")
         }
         _ => None,
     }

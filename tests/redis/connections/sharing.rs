@@ -1,4 +1,5 @@
-//! What a node shares with the program, and what it does not.
+//! Verifies against a real Redis server that a node shares the application's multiplexed
+//! connection, but doesn't compete for its pooled connections.
 
 use std::{
     io::{BufRead, BufReader, Lines, Write},
@@ -23,7 +24,7 @@ use redlocks_tests::server::Server;
 use crate::locks::support::{LONG, NODE_TIMEOUT, wait_for_renewals};
 
 #[tokio::test]
-async fn locks_use_the_programs_connection_manager() {
+async fn locks_share_application_connection_manager() {
     let server = Server::start().unwrap();
     let monitor = Monitor::start(&server);
     let client = Client::open(server.url()).unwrap();
@@ -34,17 +35,17 @@ async fn locks_use_the_programs_connection_manager() {
         .await
         .unwrap();
     redis::cmd("PING")
-        .arg(PROGRAM)
+        .arg(APP_MARKER)
         .exec_async(&mut manager)
         .await
         .unwrap();
     let node = RedisNode::new(manager).unwrap();
     use_lock(node.connect_timeout(LONG).response_timeout(LONG)).await;
-    monitor.assert_one_connection_of_the_program(&server);
+    monitor.assert_connection_is_shared(&server);
 }
 
 #[tokio::test]
-async fn locks_use_the_programs_multiplexed_connection() {
+async fn locks_share_application_multiplexed_connection() {
     let server = Server::start().unwrap();
     let monitor = Monitor::start(&server);
     let client = Client::open(server.url()).unwrap();
@@ -54,17 +55,17 @@ async fn locks_use_the_programs_multiplexed_connection() {
         .await
         .unwrap();
     redis::cmd("PING")
-        .arg(PROGRAM)
+        .arg(APP_MARKER)
         .exec_async(&mut connection)
         .await
         .unwrap();
     let node = RedisNode::new(connection).unwrap();
     use_lock(node.connect_timeout(LONG).response_timeout(LONG)).await;
-    monitor.assert_one_connection_of_the_program(&server);
+    monitor.assert_connection_is_shared(&server);
 }
 
 #[tokio::test]
-async fn a_lock_is_renewed_while_the_pool_is_exhausted() {
+async fn lock_is_renewed_while_pool_is_exhausted() {
     let server = Server::start().unwrap();
     let manager = Manager::new_with_config(server.url(), without_timeouts()).unwrap();
     let pool = Pool::builder(manager).max_size(2).build().unwrap();
@@ -90,7 +91,7 @@ async fn a_lock_is_renewed_while_the_pool_is_exhausted() {
     let closed: u64 = server.cmd(&["CLIENT", "KILL", "TYPE", "normal"]).unwrap();
     assert!(
         closed >= 3,
-        "the node has one connection, and the program has two"
+        "expected one connection for the node and two for the application"
     );
     wait_for_renewals(&guard, 2).await;
 
@@ -116,7 +117,7 @@ fn without_timeouts() -> AsyncConnectionConfig {
         .set_response_timeout(None)
 }
 
-/// The commands that a server runs, in lines like `+1.5 [0 127.0.0.1:4000] "SET" "job" …`.
+/// A `MONITOR` feed, with one line per command, such as `+1.5 [0 127.0.0.1:4000] "SET" "job" …`.
 struct Monitor(Lines<BufReader<TcpStream>>);
 
 impl Monitor {
@@ -129,9 +130,9 @@ impl Monitor {
         Self(lines)
     }
 
-    /// Checks that all commands for the lock came from one address, and that the program has used
-    /// this address too.
-    fn assert_one_connection_of_the_program(self, server: &Server) {
+    /// Asserts that all the lock's commands arrived on a single connection that the application
+    /// also used.
+    fn assert_connection_is_shared(self, server: &Server) {
         server.cmd::<()>(&["ECHO", "the end"]).unwrap();
         let lines: Vec<String> = self
             .0
@@ -148,9 +149,9 @@ impl Monitor {
         let lock = senders("job");
         assert!(lock.len() >= 3, "{lines:#?}");
         assert!(lock.iter().all(|sender| *sender == lock[0]), "{lines:#?}");
-        assert!(senders(PROGRAM).contains(&lock[0]), "{lines:#?}");
+        assert!(senders(APP_MARKER).contains(&lock[0]), "{lines:#?}");
     }
 }
 
-/// The program sends this on each of its connections.
-const PROGRAM: &str = "program";
+/// The `PING` argument that identifies the application's connections.
+const APP_MARKER: &str = "program";

@@ -1,4 +1,5 @@
-//! The check of a connection after a long idle time.
+//! Verifies the health check that a node runs on a long-idle connection, using real Redis servers
+//! behind a proxy.
 
 use std::time::Duration;
 
@@ -18,33 +19,33 @@ use crate::{
     support::{HOUR, exists, grants_lock, has_ttl, resource, until},
 };
 
-each_adapter!(a_silent_connection_costs_no_try);
-async fn a_silent_connection_costs_no_try(adapter: Adapter) {
+each_adapter!(try_acquire_survives_unresponsive_idle_connection);
+async fn try_acquire_survives_unresponsive_idle_connection(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
-    assert_try_succeeds(adapter.open(&proxy.url()), || proxy.freeze()).await;
+    assert_try_acquire_succeeds(adapter.open(&proxy.url()), || proxy.freeze()).await;
 }
 
-each_adapter!(a_connection_that_is_reset_at_its_next_use_costs_no_try);
-async fn a_connection_that_is_reset_at_its_next_use_costs_no_try(adapter: Adapter) {
+each_adapter!(try_acquire_survives_idle_connection_reset);
+async fn try_acquire_survives_idle_connection_reset(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
-    assert_try_succeeds(adapter.open(&proxy.url()), || reset_at_next_use(&proxy)).await;
+    assert_try_acquire_succeeds(adapter.open(&proxy.url()), || reset_at_next_use(&proxy)).await;
 }
 
 #[tokio::test]
-async fn a_stale_connection_of_a_pool_costs_no_try() {
+async fn try_acquire_survives_stale_pool_connection() {
     for fault in [Proxy::freeze, reset_at_next_use] {
         let server = Server::start().unwrap();
         let proxy = Proxy::start(&server).unwrap();
         let url = proxy.url();
         let node = Kind::Deadpool.open(&url, Timeouts::Long, Default::default());
-        assert_try_succeeds(node.await.unwrap(), || fault(&proxy)).await;
+        assert_try_acquire_succeeds(node.await.unwrap(), || fault(&proxy)).await;
     }
 }
 
-each_adapter!(a_connection_to_a_former_master_costs_no_try);
-async fn a_connection_to_a_former_master_costs_no_try(adapter: Adapter) {
+each_adapter!(try_acquire_survives_failover_while_idle);
+async fn try_acquire_survives_failover_while_idle(adapter: Adapter) {
     for rules in [["~*", "+info"], ["~*", "-info"], ["~*job*", "+info"]] {
         let [old, new] = [(); 2].map(|()| server_with_user(&rules));
         let proxy = Proxy::start(&old).unwrap();
@@ -52,12 +53,12 @@ async fn a_connection_to_a_former_master_costs_no_try(adapter: Adapter) {
             old.make_read_only().unwrap();
             proxy.redirect_to(&new);
         };
-        assert_try_succeeds(adapter.open(&with_login(&proxy)), failover).await;
+        assert_try_acquire_succeeds(adapter.open(&url_with_credentials(&proxy)), failover).await;
     }
 }
 
-each_adapter!(a_thousand_requests_share_one_check_and_keep_the_connection);
-async fn a_thousand_requests_share_one_check_and_keep_the_connection(adapter: Adapter) {
+each_adapter!(concurrent_requests_share_one_health_check_without_reconnecting);
+async fn concurrent_requests_share_one_health_check_without_reconnecting(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = adapter.open(&proxy.url());
@@ -76,33 +77,34 @@ async fn a_thousand_requests_share_one_check_and_keep_the_connection(adapter: Ad
     assert_eq!(server.calls("del").unwrap(), before + 1);
 }
 
-each_adapter!(an_idle_connection_survives_a_new_password_even_if_its_check_is_slow);
-async fn an_idle_connection_survives_a_new_password_even_if_its_check_is_slow(adapter: Adapter) {
-    for flow in [Flow::Pass, Flow::Delay(SLOW)] {
+each_adapter!(idle_connection_survives_password_rotation_despite_slow_health_check);
+async fn idle_connection_survives_password_rotation_despite_slow_health_check(adapter: Adapter) {
+    for flow in [Flow::Pass, Flow::Delay(SLOW_REPLY_DELAY)] {
         let server = server_with_user(&["~*"]);
         let proxy = Proxy::start(&server).unwrap();
-        let change = || {
+        let rotate_password = || {
             let command = ["ACL", "SETUSER", "app", "resetpass", ">new"];
             server.cmd::<()>(&command).unwrap();
             proxy.on_request_containing("*", Direction::Replies, flow);
         };
-        assert_try_succeeds(adapter.open(&with_login(&proxy)), change).await;
+        assert_try_acquire_succeeds(adapter.open(&url_with_credentials(&proxy)), rotate_password)
+            .await;
     }
 }
 
-each_adapter!(a_stall_during_the_check_does_not_end_the_connection);
-async fn a_stall_during_the_check_does_not_end_the_connection(adapter: Adapter) {
+each_adapter!(stall_during_health_check_keeps_connection_open);
+async fn stall_during_health_check_keeps_connection_open(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = adapter.open(&proxy.url());
     assert!(grants_lock(&node).await);
     let connections = server.connections().unwrap();
-    // The second connection never gets an answer.
-    let hanging = Server::start().unwrap();
-    hanging.stop();
-    proxy.redirect_to(&hanging);
+    // Route the replacement connection to a server that never responds.
+    let unresponsive = Server::start().unwrap();
+    unresponsive.suspend();
+    proxy.redirect_to(&unresponsive);
     stay_idle().await;
-    server.stop();
+    server.suspend();
     let resume = async {
         until(TEST_TIMEOUT, async || proxy.traffic().connections == 2).await;
         server.resume();
@@ -113,29 +115,29 @@ async fn a_stall_during_the_check_does_not_end_the_connection(adapter: Adapter) 
     assert_eq!(server.connections().unwrap(), connections);
 }
 
-each_adapter!(an_extension_and_a_release_do_not_wait_for_a_slow_check);
-async fn an_extension_and_a_release_do_not_wait_for_a_slow_check(adapter: Adapter) {
+each_adapter!(extend_and_release_do_not_wait_for_slow_health_check);
+async fn extend_and_release_do_not_wait_for_slow_health_check(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let guard = hold(adapter.open(&proxy.url())).await;
-    // No reply arrives until the server has executed the request.
-    let answer_when = async |is_executed: fn(&Server) -> bool| {
+    // Hold back all replies until the server has executed the request.
+    let reply_when = async |is_executed: fn(&Server) -> bool| {
         until(TEST_TIMEOUT / 2, async || is_executed(&server)).await;
         proxy.set(Direction::Replies, Flow::Pass);
     };
     stay_idle().await;
     proxy.set(Direction::Replies, Flow::Hold);
-    let answer = answer_when(|server| has_ttl(server, "job", 2 * HOUR));
-    tokio::join!(guard.extend(TWO_HOURS), answer).0.unwrap();
+    let reply = reply_when(|server| has_ttl(server, "job", 2 * HOUR));
+    tokio::join!(guard.extend(TWO_HOURS), reply).0.unwrap();
 
     stay_idle().await;
     proxy.set(Direction::Replies, Flow::Hold);
-    let answer = answer_when(|server| !exists(server, "job"));
-    tokio::join!(guard.release(), answer).0.check().unwrap();
+    let reply = reply_when(|server| !exists(server, "job"));
+    tokio::join!(guard.release(), reply).0.check().unwrap();
 }
 
-each_adapter!(a_stale_connection_costs_no_extension_and_no_release);
-async fn a_stale_connection_costs_no_extension_and_no_release(adapter: Adapter) {
+each_adapter!(extend_and_release_survive_stale_connection);
+async fn extend_and_release_survive_stale_connection(adapter: Adapter) {
     for fault in [Proxy::freeze, reset_at_next_use] {
         let server = Server::start().unwrap();
         let proxy = Proxy::start(&server).unwrap();
@@ -149,8 +151,8 @@ async fn a_stale_connection_costs_no_extension_and_no_release(adapter: Adapter) 
     }
 }
 
-each_adapter!(after_a_failover_the_new_master_decides_the_outcome_of_a_release);
-async fn after_a_failover_the_new_master_decides_the_outcome_of_a_release(adapter: Adapter) {
+each_adapter!(release_after_failover_reports_new_masters_outcome);
+async fn release_after_failover_reports_new_masters_outcome(adapter: Adapter) {
     for expected in [ReleaseOutcome::Released, ReleaseOutcome::Expired] {
         let [old, new] = [(); 2].map(|()| Server::start().unwrap());
         let proxy = Proxy::start(&old).unwrap();
@@ -167,8 +169,8 @@ async fn after_a_failover_the_new_master_decides_the_outcome_of_a_release(adapte
     }
 }
 
-each_adapter!(a_release_that_was_executed_twice_reports_no_loss);
-async fn a_release_that_was_executed_twice_reports_no_loss(adapter: Adapter) {
+each_adapter!(release_executed_twice_reports_unknown_outcome);
+async fn release_executed_twice_reports_unknown_outcome(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let guard = hold(adapter.open(&proxy.url())).await;
@@ -178,8 +180,8 @@ async fn a_release_that_was_executed_twice_reports_no_loss(adapter: Adapter) {
     assert!(!exists(&server, "job"));
 }
 
-each_adapter!(a_lock_is_extended_and_released_on_a_server_that_is_out_of_memory);
-async fn a_lock_is_extended_and_released_on_a_server_that_is_out_of_memory(adapter: Adapter) {
+each_adapter!(extend_and_release_work_after_idling_when_out_of_memory);
+async fn extend_and_release_work_after_idling_when_out_of_memory(adapter: Adapter) {
     let server = Server::start().unwrap();
     let guard = hold(adapter.node(&server)).await;
     server.fill_memory().unwrap();
@@ -189,8 +191,9 @@ async fn a_lock_is_extended_and_released_on_a_server_that_is_out_of_memory(adapt
     assert!(guard.release().await.is_released());
 }
 
-/// Tries a lock before and after an idle time, in which `event` happens.
-async fn assert_try_succeeds(node: impl LockNode, event: impl FnOnce()) {
+/// Asserts that `try_acquire` succeeds both before and after an idle period during which `event`
+/// occurs.
+async fn assert_try_acquire_succeeds(node: impl LockNode, event: impl FnOnce()) {
     let redlock = client(node);
     let try_lock = async || {
         let guard = redlock.lock("job").try_acquire().await.unwrap().unwrap();
@@ -220,7 +223,8 @@ async fn stay_idle() {
     time::resume();
 }
 
-/// Acts like a NAT that has forgotten the connection. Each command begins with `*`.
+/// Simulates a NAT that has dropped the connection's mapping. Every RESP command starts with `*`,
+/// so the next one triggers the reset.
 fn reset_at_next_use(proxy: &Proxy) {
     proxy.on_request_containing("*", Direction::Requests, Flow::CutAfter(0));
 }
@@ -232,11 +236,11 @@ fn server_with_user(rules: &[&str]) -> Server {
     server
 }
 
-fn with_login(proxy: &Proxy) -> String {
+fn url_with_credentials(proxy: &Proxy) -> String {
     proxy.url().replace("://", "://app:old@")
 }
 
 const TWO_HOURS: Duration = Duration::from_millis(2 * HOUR);
 
-/// Longer than the 750 ms after which the node tries a new connection.
-const SLOW: Duration = Duration::from_millis(1000);
+/// Exceeds the 750 ms that a node waits for a health check before trying a new connection.
+const SLOW_REPLY_DELAY: Duration = Duration::from_millis(1000);

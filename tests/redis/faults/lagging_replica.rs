@@ -1,4 +1,5 @@
-//! Fencing tokens after the promotion of a replica whose counter is out of date.
+//! Verifies that fencing tokens keep increasing after a failover promotes a replica with a stale
+//! counter, using real Sentinel and Redis Cluster deployments.
 
 use redlock_core::{Fence, Redlock};
 use redlocks_tests::{
@@ -12,26 +13,26 @@ use crate::support::until;
 
 each_adapter!(
     #[ignore = "slow"]
-    tokens_grow_after_a_failover_by_sentinels
+    fencing_tokens_increase_after_sentinel_failover
 );
-async fn tokens_grow_after_a_failover_by_sentinels(adapter: Adapter) {
+async fn fencing_tokens_increase_after_sentinel_failover(adapter: Adapter) {
     let mut deployment = Sentinel::start(1, 1).unwrap();
     let node = adapter.sentinel(&deployment);
     let last = lock_while_lagging(node, &deployment.servers()[1]).await;
 
-    let former = deployment.master().unwrap().port();
-    deployment.switch().unwrap();
-    deployment.wait_for_promotion(former).unwrap();
+    let old_master = deployment.master().unwrap().port();
+    deployment.planned_failover().unwrap();
+    deployment.wait_for_promotion(old_master).unwrap();
 
-    let next = take_turn(adapter.sentinel(&deployment)).await;
-    assert!(next > last, "{next} follows {last}");
+    let next = next_fence(adapter.sentinel(&deployment)).await;
+    assert!(next > last, "expected {next} > {last}");
 }
 
 each_adapter!(
     #[ignore = "cluster"]
-    tokens_grow_after_a_failover_in_a_cluster
+    fencing_tokens_increase_after_cluster_failover
 );
-async fn tokens_grow_after_a_failover_in_a_cluster(adapter: Adapter) {
+async fn fencing_tokens_increase_after_cluster_failover(adapter: Adapter) {
     let mut cluster = Cluster::with(1, &Options::new()).unwrap();
     let replica = cluster.add_replica(0, &Options::new()).unwrap();
     let last = lock_while_lagging(adapter.cluster(cluster.urls()), &replica).await;
@@ -44,25 +45,27 @@ async fn tokens_grow_after_a_failover_in_a_cluster(adapter: Adapter) {
     })
     .await;
 
-    let next = take_turn(adapter.cluster([replica.url()])).await;
-    assert!(next > last, "{next} follows {last}");
+    let next = next_fence(adapter.cluster([replica.url()])).await;
+    assert!(next > last, "expected {next} > {last}");
 }
 
-/// Takes the lock twice. The replica receives only the first counter. Returns the second one.
+/// Acquires the lock twice, breaking replication in between, and returns the fencing token that the
+/// replica missed.
 async fn lock_while_lagging(node: AnyNode, replica: &Server) -> Fence {
-    take_turn(node.clone()).await;
+    next_fence(node.clone()).await;
     let has_counter = async || replica.keys().unwrap() == ["redlocks:fence:{r}"];
     until(TEST_TIMEOUT, has_counter).await;
-    // With a wrong password, the replica cannot connect to its master again.
+    // A wrong password stops the replica from reconnecting to its master.
     let wrong_password = ["CONFIG", "SET", "masterauth", "wrong"];
     replica.cmd::<()>(&wrong_password).unwrap();
     let disconnect = ["CLIENT", "KILL", "TYPE", "master"];
     replica.cmd::<()>(&disconnect).unwrap();
-    take_turn(node).await
+    next_fence(node).await
 }
 
-/// Uses a new client, which knows no earlier token.
-async fn take_turn(node: AnyNode) -> Fence {
+/// Acquires and releases the lock and returns its fencing token, using a fresh client that hasn't
+/// seen any earlier tokens.
+async fn next_fence(node: AnyNode) -> Fence {
     let builder = Redlock::builder().node(node).node_timeout(TEST_TIMEOUT);
     let redlock = builder.ttl(10 * TEST_TIMEOUT).build().unwrap();
     let guard = redlock.lock("r").fenced().await.unwrap();

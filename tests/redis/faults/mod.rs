@@ -1,10 +1,10 @@
-//! How a node handles a server or a network that fails.
+//! Verifies how a node handles server and network faults, using real Redis servers.
 //!
-//! To test a new fault, add a function to the file for its kind. `each_adapter!(name);` runs it
-//! with both client libraries. Provoke the fault with:
+//! To test a new fault, add a function to the matching module. `each_adapter!(name);` runs it
+//! with both client libraries. Inject the fault with:
 //!
 //! * `Server`, to stop, kill, restart or reconfigure a real server;
-//! * `Proxy`, to lose or delay requests and replies;
+//! * `Proxy`, to drop or delay requests and replies;
 //! * `FakeServer`, to replace the reply to a command.
 //!
 //! If every kind of connection must recover from the fault, add it to `redlocks_tests::outages`.

@@ -1,4 +1,5 @@
-//! Servers that reject a request or a login, and addresses without a Redis server.
+//! Verifies the errors that a node reports when a real Redis server rejects its requests or
+//! credentials, and when the address isn't a Redis server at all.
 
 use std::{
     fs,
@@ -27,25 +28,34 @@ async fn acquire(node: &AnyNode) -> Result<Vote, NodeError> {
         .await
 }
 
-/// Checks that an acquire fails with a temporary error that contains `words`.
-async fn is_rejected(node: &AnyNode, words: &str) {
-    fails_with(node, words, (FailureKind::Rejected, Delivery::Refused)).await;
+/// Asserts that an acquire fails with a transient error containing `message`.
+async fn assert_rejected(node: &AnyNode, message: &str) {
+    assert_acquire_fails(node, message, (FailureKind::Rejected, Delivery::Refused)).await;
 }
 
-/// Checks that an acquire fails with a configuration error that contains `words`.
-async fn is_misconfigured(node: &AnyNode, words: &str) {
-    fails_with(node, words, (FailureKind::Misconfigured, Delivery::Refused)).await;
+/// Asserts that an acquire fails with a configuration error containing `message`.
+async fn assert_misconfigured(node: &AnyNode, message: &str) {
+    assert_acquire_fails(
+        node,
+        message,
+        (FailureKind::Misconfigured, Delivery::Refused),
+    )
+    .await;
 }
 
-async fn fails_with(node: &AnyNode, words: &str, (kind, delivery): (FailureKind, Delivery)) {
+async fn assert_acquire_fails(
+    node: &AnyNode,
+    message: &str,
+    (kind, delivery): (FailureKind, Delivery),
+) {
     let error = acquire(node).await.unwrap_err();
     assert_eq!(error.kind(), kind, "{error}");
     assert_eq!(error.delivery(), delivery, "{error}");
-    assert!(error.to_string().contains(words), "{error}");
+    assert!(error.to_string().contains(message), "{error}");
 }
 
-each_adapter!(a_wrong_password_is_a_configuration_error);
-async fn a_wrong_password_is_a_configuration_error(adapter: Adapter) {
+each_adapter!(auth_with_wrong_password_is_a_configuration_error);
+async fn auth_with_wrong_password_is_a_configuration_error(adapter: Adapter) {
     let server = Options::new().password("s3same").start().unwrap();
     let url = format!("redis://:w0rd@127.0.0.1:{}", server.port());
     let error = acquire(&adapter.open(&url)).await.unwrap_err();
@@ -54,11 +64,11 @@ async fn a_wrong_password_is_a_configuration_error(adapter: Adapter) {
     assert!(!exists(&server, "r"));
 }
 
-each_adapter!(a_missing_password_is_a_configuration_error);
-async fn a_missing_password_is_a_configuration_error(adapter: Adapter) {
+each_adapter!(missing_auth_is_a_configuration_error);
+async fn missing_auth_is_a_configuration_error(adapter: Adapter) {
     let server = Options::new().password("s3same").start().unwrap();
     let url = format!("redis://127.0.0.1:{}", server.port());
-    fails_with(
+    assert_acquire_fails(
         &adapter.open(&url),
         "NOAUTH",
         (FailureKind::Misconfigured, Delivery::NotSent),
@@ -71,20 +81,20 @@ async fn a_missing_password_is_a_configuration_error(adapter: Adapter) {
     );
 }
 
-each_adapter!(a_missing_permission_is_a_configuration_error);
-async fn a_missing_permission_is_a_configuration_error(adapter: Adapter) {
+each_adapter!(missing_acl_permission_is_a_configuration_error);
+async fn missing_acl_permission_is_a_configuration_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     let user = [
         "ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-set",
     ];
     server.cmd::<()>(&user).unwrap();
     let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
-    is_misconfigured(&adapter.open(&url), "permissions").await;
+    assert_misconfigured(&adapter.open(&url), "permissions").await;
     assert!(!exists(&server, "r"));
 }
 
-each_adapter!(the_documented_permissions_are_sufficient);
-async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
+each_adapter!(documented_acl_allows_locking);
+async fn documented_acl_allows_locking(adapter: Adapter) {
     let server = Server::start().unwrap();
     let mut user = vec!["ACL", "SETUSER", "u", "on", ">secret", "~lock:*"];
     user.extend([
@@ -113,11 +123,11 @@ async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
     node.inspect(&name).await.unwrap();
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
     assert_eq!(node.info().server_id(), None);
-    is_misconfigured(&node, "permissions").await;
+    assert_misconfigured(&node, "permissions").await;
 }
 
-each_adapter!(without_permission_to_delete_a_release_fails);
-async fn without_permission_to_delete_a_release_fails(adapter: Adapter) {
+each_adapter!(release_fails_without_acl_permission_to_delete);
+async fn release_fails_without_acl_permission_to_delete(adapter: Adapter) {
     let server = Server::start().unwrap();
     let user = ["ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all"];
     server.cmd::<()>(&user).unwrap();
@@ -134,14 +144,14 @@ async fn without_permission_to_delete_a_release_fails(adapter: Adapter) {
     assert!(exists(&server, "r"));
 }
 
-each_adapter!(a_server_that_becomes_a_replica_is_rejected);
-async fn a_server_that_becomes_a_replica_is_rejected(adapter: Adapter) {
+each_adapter!(demoted_master_is_rejected_until_promoted);
+async fn demoted_master_is_rejected_until_promoted(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     assert_eq!(acquire(&node).await.unwrap(), Vote::granted());
     server.make_read_only().unwrap();
-    is_rejected(&node, "READONLY You can't write").await;
-    // The node has reconnected, because the address may lead to another server.
+    assert_rejected(&node, "READONLY You can't write").await;
+    // `READONLY` makes the node reconnect, in case the address now points to a new master.
     for _ in 0..2 {
         let error = acquire(&node).await.unwrap_err();
         assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
@@ -154,18 +164,18 @@ async fn a_server_that_becomes_a_replica_is_rejected(adapter: Adapter) {
     until(RECOVERY_TIMEOUT, || async { acquire(&node).await.is_ok() }).await;
 }
 
-each_adapter!(requests_to_a_replica_fail_without_permission_for_info);
-async fn requests_to_a_replica_fail_without_permission_for_info(adapter: Adapter) {
+each_adapter!(requests_to_replica_fail_even_if_acl_denies_info);
+async fn requests_to_replica_fail_even_if_acl_denies_info(adapter: Adapter) {
     let server = Server::start().unwrap();
     let user = [
         "ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-info",
     ];
     server.cmd::<()>(&user).unwrap();
-    // Without `INFO`, the node does not know that the server is a replica.
+    // Without `INFO`, the node can't tell that the server is a replica.
     let node = adapter.open(&format!("redis://u:secret@127.0.0.1:{}", server.port()));
     assert_eq!(acquire(&node).await.unwrap(), Vote::granted());
     server.make_read_only().unwrap();
-    is_rejected(&node, "READONLY You can't write").await;
+    assert_rejected(&node, "READONLY You can't write").await;
     let error = node
         .release(&resource("r"), &token("mine"))
         .await
@@ -179,17 +189,17 @@ async fn requests_to_a_replica_fail_without_permission_for_info(adapter: Adapter
     assert!(error.to_string().contains("MASTERDOWN"), "{error}");
 }
 
-each_adapter!(a_server_without_free_memory_extends_and_releases);
-async fn a_server_without_free_memory_extends_and_releases(adapter: Adapter) {
+each_adapter!(extend_and_release_work_when_out_of_memory);
+async fn extend_and_release_work_when_out_of_memory(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let held = resource("held");
     let mine = token("mine");
     node.acquire(&held, &mine, ttl(HOUR)).await.unwrap();
     server.fill_memory().unwrap();
-    // The scripts must be sent again.
+    // Force the node to reload its scripts while the server is out of memory.
     server.flush_scripts().unwrap();
-    is_rejected(&node, "OOM").await;
+    assert_rejected(&node, "OOM").await;
     assert_eq!(
         node.extend(&held, &mine, ttl(2 * HOUR)).await.unwrap(),
         Vote::granted()
@@ -199,19 +209,19 @@ async fn a_server_without_free_memory_extends_and_releases(adapter: Adapter) {
     assert!(!exists(&server, "held") && !exists(&server, "r"));
 }
 
-each_adapter!(a_server_without_enough_replicas_rejects_requests);
-async fn a_server_without_enough_replicas_rejects_requests(adapter: Adapter) {
+each_adapter!(server_with_too_few_replicas_rejects_acquire);
+async fn server_with_too_few_replicas_rejects_acquire(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     server
         .cmd::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"])
         .unwrap();
-    is_rejected(&node, "NOREPLICAS").await;
+    assert_rejected(&node, "NOREPLICAS").await;
     assert!(!exists(&server, "r"));
 }
 
-each_adapter!(a_server_that_cannot_save_rejects_requests);
-async fn a_server_that_cannot_save_rejects_requests(adapter: Adapter) {
+each_adapter!(server_with_failed_snapshot_rejects_acquire);
+async fn server_with_failed_snapshot_rejects_acquire(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     // Connect now: once saving has failed, the server would reject the handshake.
@@ -226,16 +236,16 @@ async fn a_server_that_cannot_save_rejects_requests(adapter: Adapter) {
         info.contains("rdb_last_bgsave_status:err")
     })
     .await;
-    is_rejected(&node, "MISCONF").await;
+    assert_rejected(&node, "MISCONF").await;
     assert!(!exists(&server, "r"));
 }
 
 each_adapter!(
-    a_busy_server_rejects_requests,
+    busy_server_rejects_acquire,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_busy_server_rejects_requests(adapter: Adapter) {
+async fn busy_server_rejects_acquire(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     assert!(grants_lock(&node).await);
@@ -257,7 +267,7 @@ async fn a_busy_server_rejects_requests(adapter: Adapter) {
                         .is_err()
                 })
                 .await;
-                is_rejected(&node, "BUSY").await;
+                assert_rejected(&node, "BUSY").await;
             });
         });
         server.cmd::<()>(&["SCRIPT", "KILL"]).unwrap();
@@ -266,12 +276,13 @@ async fn a_busy_server_rejects_requests(adapter: Adapter) {
 }
 
 each_adapter!(
-    a_server_that_was_busy_is_checked_before_it_votes,
+    busy_server_does_not_bypass_settings_check,
     flavor = "multi_thread",
     worker_threads = 2
 );
-/// A server is checked only once a minute, so the check must not be skipped while it is busy.
-async fn a_server_that_was_busy_is_checked_before_it_votes(adapter: Adapter) {
+/// Server settings are only checked once a minute, so a `BUSY` reply must not cause the check to be
+/// skipped.
+async fn busy_server_does_not_bypass_settings_check(adapter: Adapter) {
     let evicting = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"];
     let server = Options::new().args(evicting).start().unwrap();
     server
@@ -284,25 +295,25 @@ async fn a_server_that_was_busy_is_checked_before_it_votes(adapter: Adapter) {
                 .cmd::<()>(&["EVAL", "while true do end", "0"])
                 .unwrap_err()
         });
-        let pinged = || server.cmd::<()>(&["PING"]);
-        let is_busy = || pinged().is_err_and(|error| error.to_string().contains("BUSY"));
+        let ping = || server.cmd::<()>(&["PING"]);
+        let is_busy = || ping().is_err_and(|error| error.to_string().contains("BUSY"));
         while !is_busy() {
             thread::yield_now();
         }
-        let answer = tokio::task::block_in_place(|| {
+        let result = tokio::task::block_in_place(|| {
             tokio::runtime::Handle::current().block_on(acquire(&node))
         });
-        let identity = node.info().server_id();
-        // The script must end before the assertions. If one of them failed, the other thread would
-        // still wait for the script.
+        let server_id = node.info().server_id();
+        // Kill the script before asserting anything. Otherwise a failure would leave the other
+        // thread waiting for it forever.
         server.cmd::<()>(&["SCRIPT", "KILL"]).unwrap();
-        let error = answer.unwrap_err();
+        let error = result.unwrap_err();
         assert_eq!(
             (error.kind(), error.delivery()),
             (FailureKind::Rejected, Delivery::NotSent)
         );
         assert!(error.to_string().contains("BUSY"), "{error}");
-        assert!(identity.is_none());
+        assert!(server_id.is_none());
     });
     until(TEST_TIMEOUT, || async {
         let error = acquire(&node).await.unwrap_err();
@@ -313,19 +324,19 @@ async fn a_server_that_was_busy_is_checked_before_it_votes(adapter: Adapter) {
     assert!(!exists(&server, "r"));
 }
 
-each_adapter!(a_server_that_is_loading_its_data_rejects_requests);
-async fn a_server_that_is_loading_its_data_rejects_requests(adapter: Adapter) {
+each_adapter!(loading_server_rejects_acquire);
+async fn loading_server_rejects_acquire(adapter: Adapter) {
     let server = start_loading();
     let node = adapter.node(&server);
-    fails_with(&node, "LOADING", (FailureKind::Rejected, Delivery::NotSent)).await;
+    assert_acquire_fails(&node, "LOADING", (FailureKind::Rejected, Delivery::NotSent)).await;
     assert!(node.info().server_id().is_none());
     load_quickly(&server);
     until(TEST_TIMEOUT, || async { acquire(&node).await.is_ok() }).await;
     assert!(node.info().server_id().is_some());
 }
 
-/// Accepts connections, and calls `serve` for each.
-fn listener(serve: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
+/// Starts a TCP listener that passes each connection to `serve`, and returns its address.
+fn spawn_listener(serve: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     thread::spawn(move || {
@@ -336,45 +347,50 @@ fn listener(serve: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
     address
 }
 
-async fn fails(adapter: Adapter, address: SocketAddr, kind: FailureKind) {
-    fails_within(adapter, TEST_TIMEOUT, address, kind).await;
+async fn assert_connect_fails(adapter: Adapter, address: SocketAddr, kind: FailureKind) {
+    assert_connect_fails_with_timeout(adapter, TEST_TIMEOUT, address, kind).await;
 }
 
-async fn fails_within(adapter: Adapter, limit: Duration, address: SocketAddr, kind: FailureKind) {
+async fn assert_connect_fails_with_timeout(
+    adapter: Adapter,
+    timeout: Duration,
+    address: SocketAddr,
+    kind: FailureKind,
+) {
     let node = adapter
         .open(&format!("redis://{address}"))
-        .connect_timeout(limit);
+        .connect_timeout(timeout);
     let error = acquire(&node).await.unwrap_err();
     assert_eq!(error.kind(), kind, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-    // The node returns the same error without trying to connect again.
+    // The node returns the same error without reconnecting.
     assert_eq!(acquire(&node).await.unwrap_err().kind(), kind);
 }
 
-each_adapter!(an_http_server_is_a_protocol_error);
-async fn an_http_server_is_a_protocol_error(adapter: Adapter) {
-    let address = listener(|mut stream| {
+each_adapter!(http_response_is_a_protocol_error);
+async fn http_response_is_a_protocol_error(adapter: Adapter) {
+    let address = spawn_listener(|mut stream| {
         let _ = stream.read(&mut [0; 1024]);
         let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n");
-        // Closing with unread requests would reset the connection, perhaps before the answer is
-        // read.
+        // Closing the socket with unread data would reset the connection, possibly before the
+        // client reads the response.
         let _ = stream.shutdown(Shutdown::Write);
         thread::spawn(move || stream.read_to_end(&mut Vec::new()));
     });
-    fails(adapter, address, FailureKind::Protocol).await;
+    assert_connect_fails(adapter, address, FailureKind::Protocol).await;
 }
 
-each_adapter!(a_server_that_closes_the_connection_is_unreachable);
-async fn a_server_that_closes_the_connection_is_unreachable(adapter: Adapter) {
-    fails(adapter, listener(drop), FailureKind::Unreachable).await;
+each_adapter!(connection_closed_on_accept_is_reported_as_unreachable);
+async fn connection_closed_on_accept_is_reported_as_unreachable(adapter: Adapter) {
+    assert_connect_fails(adapter, spawn_listener(drop), FailureKind::Unreachable).await;
 }
 
-each_adapter!(a_server_that_never_answers_times_out);
-async fn a_server_that_never_answers_times_out(adapter: Adapter) {
-    let address = listener(|stream| {
+each_adapter!(unresponsive_server_hits_connect_timeout);
+async fn unresponsive_server_hits_connect_timeout(adapter: Adapter) {
+    let address = spawn_listener(|stream| {
         let _ = (&stream).read_to_end(&mut Vec::new());
     });
-    fails_within(
+    assert_connect_fails_with_timeout(
         adapter,
         Duration::from_millis(200),
         address,
@@ -387,7 +403,7 @@ each_adapter!(closed_ports_and_unknown_hosts_are_unreachable);
 async fn closed_ports_and_unknown_hosts_are_unreachable(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     server.kill();
-    fails(
+    assert_connect_fails(
         adapter,
         SocketAddr::from(([127, 0, 0, 1], server.port())),
         FailureKind::Unreachable,
@@ -404,8 +420,8 @@ async fn closed_ports_and_unknown_hosts_are_unreachable(adapter: Adapter) {
     assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
 }
 
-each_adapter!(a_missing_password_is_an_error_with_resp3_too);
-async fn a_missing_password_is_an_error_with_resp3_too(adapter: Adapter) {
+each_adapter!(missing_auth_is_a_configuration_error_with_resp3);
+async fn missing_auth_is_a_configuration_error_with_resp3(adapter: Adapter) {
     let server = Options::new().password("s3same").start().unwrap();
     let url = format!("redis://127.0.0.1:{}?protocol=resp3", server.port());
     let node = adapter.open(&url);
@@ -419,8 +435,8 @@ async fn a_missing_password_is_an_error_with_resp3_too(adapter: Adapter) {
     assert!(!exists(&server, "r"));
 }
 
-each_adapter!(a_missing_database_is_a_configuration_error);
-async fn a_missing_database_is_a_configuration_error(adapter: Adapter) {
+each_adapter!(nonexistent_database_is_a_configuration_error);
+async fn nonexistent_database_is_a_configuration_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     let url = server.url().replace("/0", "/16");
     let error = adapter

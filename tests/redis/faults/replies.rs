@@ -1,4 +1,5 @@
-//! How a node interprets replies that are hard to provoke from a real server.
+//! Verifies how a node interprets unusual replies, using a fake server to inject the ones that are
+//! hard to get from real Redis.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::support::{HOUR, grants_lock, resource, token, ttl};
 
 const NIL: FakeReply = FakeReply::Bytes(b"$-1\r\n");
 
-/// A fake server, and a node that has finished its handshake with it.
+/// Starts a fake server and returns it with a node that has completed its handshake.
 async fn connect(adapter: Adapter, server: &Server) -> (FakeServer, AnyNode) {
     let fake = FakeServer::start(server).unwrap();
     let node = adapter.open(&fake.url());
@@ -29,8 +30,8 @@ async fn acquire(node: &AnyNode) -> Result<Vote, NodeError> {
         .await
 }
 
-each_adapter!(a_key_that_expires_right_after_a_refusal_has_no_time_left);
-async fn a_key_that_expires_right_after_a_refusal_has_no_time_left(adapter: Adapter) {
+each_adapter!(refusal_reports_zero_ttl_if_key_just_expired);
+async fn refusal_reports_zero_ttl_if_key_just_expired(adapter: Adapter) {
     let server = Server::start().unwrap();
     let (fake, node) = connect(adapter, &server).await;
     fake.set_reply("SET", NIL);
@@ -40,9 +41,9 @@ async fn a_key_that_expires_right_after_a_refusal_has_no_time_left(adapter: Adap
     );
 }
 
-each_adapter!(an_acquire_has_an_unknown_outcome_if_the_holder_cannot_be_read);
-/// The key may contain this client's token, so the clean-up must not skip the node.
-async fn an_acquire_has_an_unknown_outcome_if_the_holder_cannot_be_read(adapter: Adapter) {
+each_adapter!(acquire_outcome_is_unknown_if_holder_cannot_be_read);
+/// The key may contain our own token, so cleanup must not skip this node.
+async fn acquire_outcome_is_unknown_if_holder_cannot_be_read(adapter: Adapter) {
     let server = Server::start().unwrap();
     let (fake, node) = connect(adapter, &server).await;
     fake.set_reply("SET", NIL);
@@ -58,8 +59,8 @@ async fn an_acquire_has_an_unknown_outcome_if_the_holder_cannot_be_read(adapter:
     );
 }
 
-each_adapter!(a_script_that_is_still_missing_after_it_was_sent_is_an_error);
-async fn a_script_that_is_still_missing_after_it_was_sent_is_an_error(adapter: Adapter) {
+each_adapter!(noscript_after_reload_is_an_error);
+async fn noscript_after_reload_is_an_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     let (fake, node) = connect(adapter, &server).await;
     server.flush_scripts().unwrap();
@@ -76,8 +77,8 @@ async fn a_script_that_is_still_missing_after_it_was_sent_is_an_error(adapter: A
     assert_eq!(server.calls("evalsha").unwrap(), before + 1);
 }
 
-each_adapter!(a_reply_of_the_wrong_type_is_a_protocol_error);
-async fn a_reply_of_the_wrong_type_is_a_protocol_error(adapter: Adapter) {
+each_adapter!(wrong_reply_type_is_a_protocol_error);
+async fn wrong_reply_type_is_a_protocol_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     for reply in [":1\r\n", "$3\r\nyes\r\n", "*1\r\n:1\r\n"] {
         let (fake, node) = connect(adapter, &server).await;
@@ -90,8 +91,8 @@ async fn a_reply_of_the_wrong_type_is_a_protocol_error(adapter: Adapter) {
     }
 }
 
-each_adapter!(an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error);
-async fn an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error(adapter: Adapter) {
+each_adapter!(incomplete_fenced_acquire_reply_is_a_protocol_error);
+async fn incomplete_fenced_acquire_reply_is_a_protocol_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     let name = resource("r");
     let mine = token("mine");
@@ -109,8 +110,8 @@ async fn an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error(adapter: Ad
     }
 }
 
-each_adapter!(a_written_grant_needs_the_disks_of_the_master_and_of_enough_replicas);
-async fn a_written_grant_needs_the_disks_of_the_master_and_of_enough_replicas(adapter: Adapter) {
+each_adapter!(persisted_grant_requires_fsync_on_master_and_enough_replicas);
+async fn persisted_grant_requires_fsync_on_master_and_enough_replicas(adapter: Adapter) {
     let server = Server::start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
     let node = adapter

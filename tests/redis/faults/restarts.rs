@@ -1,4 +1,5 @@
-//! Servers that die, restart or close their connections.
+//! Verifies how a node fails and reconnects when a real Redis server crashes, restarts or closes
+//! its connections.
 
 use std::{
     net::TcpListener,
@@ -20,8 +21,8 @@ use crate::support::{
     HOUR, RECOVERY_TIMEOUT, assert_grants_after_restart, grants_lock, resource, token, ttl, until,
 };
 
-each_adapter!(a_restarted_server_votes_with_a_new_identity);
-async fn a_restarted_server_votes_with_a_new_identity(adapter: Adapter) {
+each_adapter!(node_reconnects_after_restart_and_reports_new_server_id);
+async fn node_reconnects_after_restart_and_reports_new_server_id(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     let node = adapter.node(&server);
     assert!(grants_lock(&node).await);
@@ -34,14 +35,14 @@ async fn a_restarted_server_votes_with_a_new_identity(adapter: Adapter) {
     assert_ne!(node.info().server_id(), before);
 }
 
-each_adapter!(after_a_closed_connection_the_node_votes_again);
-async fn after_a_closed_connection_the_node_votes_again(adapter: Adapter) {
+each_adapter!(node_reconnects_after_connection_is_closed);
+async fn node_reconnects_after_connection_is_closed(adapter: Adapter) {
     let server = Server::start().unwrap();
-    close_connections_repeatedly(&adapter.node(&server), &server).await;
+    assert_reconnects_repeatedly(&adapter.node(&server), &server).await;
 }
 
-/// Closes the connections of a node repeatedly. The node votes again each time.
-async fn close_connections_repeatedly(node: &dyn LockNode, server: &Server) {
+/// Repeatedly closes the node's connections and asserts that it recovers every time.
+async fn assert_reconnects_repeatedly(node: &dyn LockNode, server: &Server) {
     for _ in 0..20 {
         assert!(grants_lock(node).await);
         server
@@ -51,8 +52,8 @@ async fn close_connections_repeatedly(node: &dyn LockNode, server: &Server) {
     }
 }
 
-each_adapter!(a_restart_between_two_requests_costs_no_vote);
-async fn a_restart_between_two_requests_costs_no_vote(adapter: Adapter) {
+each_adapter!(first_request_after_restart_succeeds);
+async fn first_request_after_restart_succeeds(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     assert!(grants_lock(&node).await);
@@ -60,48 +61,49 @@ async fn a_restart_between_two_requests_costs_no_vote(adapter: Adapter) {
 }
 
 each_adapter!(
-    unanswered_requests_fail_at_once_when_the_server_dies,
+    in_flight_request_fails_immediately_when_server_dies,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn unanswered_requests_fail_at_once_when_the_server_dies(adapter: Adapter) {
+async fn in_flight_request_fails_immediately_when_server_dies(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     assert!(grants_lock(&node).await);
-    server.stop();
-    death_ends_a_request(&node, server).await;
+    server.suspend();
+    assert_crash_fails_request(&node, server).await;
 }
 
-each_adapter!(connection_attempts_to_a_dead_server_are_limited);
-async fn connection_attempts_to_a_dead_server_are_limited(adapter: Adapter) {
+each_adapter!(reconnect_attempts_are_rate_limited);
+async fn reconnect_attempts_are_rate_limited(adapter: Adapter) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let node = adapter.open(&format!("redis://{}", listener.local_addr().unwrap()));
     let attempts = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&attempts);
+    let counter = Arc::clone(&attempts);
     thread::spawn(move || {
         for stream in listener.incoming() {
-            counted.fetch_add(1, Ordering::Relaxed);
+            counter.fetch_add(1, Ordering::Relaxed);
             drop(stream);
         }
     });
     let start = std::time::Instant::now();
     while start.elapsed() < Duration::from_millis(350) {
-        let asked = (0..100).map(|_| grants_lock(&node));
-        assert!(join_all(asked).await.into_iter().all(|granted| !granted));
+        let requests = (0..100).map(|_| grants_lock(&node));
+        assert!(join_all(requests).await.into_iter().all(|granted| !granted));
         tokio::task::yield_now().await;
     }
     until(TEST_TIMEOUT, async || attempts.load(Ordering::Relaxed) > 0).await;
-    // One attempt at the start, and one after each pause of 100 ms.
-    let pauses = start.elapsed().as_millis() / 100;
+    // Expect one initial attempt, plus at most one per 100 ms retry delay.
+    let intervals = start.elapsed().as_millis() / 100;
     let attempts = attempts.load(Ordering::Relaxed) as u128;
     assert!(
-        (1..=pauses + 1).contains(&attempts),
-        "{attempts} in {pauses} pauses"
+        (1..=intervals + 1).contains(&attempts),
+        "{attempts} attempts in {intervals} retry intervals"
     );
 }
 
-/// Kills a suspended server that has not answered a request. The request must fail at once.
-async fn death_ends_a_request(node: &dyn LockNode, mut server: Server) {
+/// Kills a suspended server while a request is in flight, and asserts that the request fails
+/// immediately.
+async fn assert_crash_fails_request(node: &dyn LockNode, mut server: Server) {
     let name = resource("r");
     let mine = token("t");
     let mut acquire = pin!(node.acquire(&name, &mine, ttl(HOUR)));

@@ -1,4 +1,4 @@
-//! Subscriptions to a server that dies, hangs or is busy.
+//! Verifies how subscriptions behave when a real Redis server crashes, hangs or is overloaded.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -21,16 +21,16 @@ use crate::support::{
     resource, start_loading, subscribe_with_retries, token, ttl, until,
 };
 
-each_adapter!(resp3 subscriptions_end_when_the_server_dies);
-async fn subscriptions_end_when_the_server_dies(adapter: Adapter) {
+each_adapter!(resp3 subscriptions_close_when_server_dies);
+async fn subscriptions_close_when_server_dies(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     let node = adapter.node(&server);
-    let mut all = [
+    let mut subscriptions = [
         subscribe(&node, "a").await.unwrap(),
         subscribe(&node, "b").await.unwrap(),
     ];
     server.kill();
-    for notifications in &mut all {
+    for notifications in &mut subscriptions {
         assert_eq!(next(notifications).await, None);
     }
     let error = subscribe(&node, "a").await.err().unwrap();
@@ -46,8 +46,8 @@ async fn subscriptions_end_when_the_server_dies(adapter: Adapter) {
     assert_eq!(next(&mut notifications).await, release_notification("a"));
 }
 
-each_adapter!(resp3 a_closed_connection_ends_only_its_subscriptions);
-async fn a_closed_connection_ends_only_its_subscriptions(adapter: Adapter) {
+each_adapter!(resp3 pubsub_disconnect_closes_subscriptions_without_affecting_locks);
+async fn pubsub_disconnect_closes_subscriptions_without_affecting_locks(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     for _ in 0..10 {
@@ -60,16 +60,16 @@ async fn a_closed_connection_ends_only_its_subscriptions(adapter: Adapter) {
     }
 }
 
-each_adapter!(resp3 subscriptions_to_a_server_that_hangs_time_out);
-async fn subscriptions_to_a_server_that_hangs_time_out(adapter: Adapter) {
+each_adapter!(resp3 subscribing_to_unresponsive_server_times_out);
+async fn subscribing_to_unresponsive_server_times_out(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let short = Duration::from_millis(250);
+    let timeout = Duration::from_millis(250);
     let node = adapter
         .node(&server)
-        .connect_timeout(short)
-        .response_timeout(short);
+        .connect_timeout(timeout)
+        .response_timeout(timeout);
     let mut notifications = subscribe_with_retries(&node, "r").await;
-    server.stop();
+    server.suspend();
     let error = subscribe(&node, "s").await.err().unwrap();
     assert_eq!(error.kind(), FailureKind::TimedOut, "{error}");
     assert_eq!(next(&mut notifications).await, None);
@@ -77,16 +77,16 @@ async fn subscriptions_to_a_server_that_hangs_time_out(adapter: Adapter) {
     drop(subscribe_with_retries(&node, "r").await);
 }
 
-each_adapter!(resp3 a_release_notifies_also_without_memory_or_scripts);
-async fn a_release_notifies_also_without_memory_or_scripts(adapter: Adapter) {
+each_adapter!(resp3 release_notifies_when_out_of_memory_or_after_script_flush);
+async fn release_notifies_when_out_of_memory_or_after_script_flush(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let mut notifications = subscribe(&node, "r").await.unwrap();
     let name = resource("r");
     let mine = token("r");
-    for trouble in [Server::fill_memory, Server::flush_scripts] {
+    for fault in [Server::fill_memory, Server::flush_scripts] {
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
-        trouble(&server).unwrap();
+        fault(&server).unwrap();
         let reply = node.release_and_notify(&name, &mine).await.unwrap();
         assert_eq!(reply, Vote::granted());
         assert_eq!(
@@ -97,14 +97,15 @@ async fn a_release_notifies_also_without_memory_or_scripts(adapter: Adapter) {
     }
 }
 
-/// Only errors that an operator must correct are permanent.
-async fn cannot_subscribe_for_now(node: &AnyNode) {
+/// Asserts that subscribing fails with a transient error. An error is only permanent if an operator
+/// has to fix it.
+async fn assert_transient_subscribe_error(node: &AnyNode) {
     let error = subscribe(node, "r").await.err().unwrap();
     assert!(!error.kind().is_permanent(), "{error}");
 }
 
-each_adapter!(resp3 a_busy_server_rejects_subscriptions_for_now);
-async fn a_busy_server_rejects_subscriptions_for_now(adapter: Adapter) {
+each_adapter!(resp3 subscribing_to_busy_server_is_a_transient_error);
+async fn subscribing_to_busy_server_is_a_transient_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     server
@@ -120,35 +121,35 @@ async fn a_busy_server_rejects_subscriptions_for_now(adapter: Adapter) {
             .is_err_and(|error| error.to_string().contains("BUSY"))
     };
     until(TEST_TIMEOUT, async || is_busy()).await;
-    cannot_subscribe_for_now(&node).await;
+    assert_transient_subscribe_error(&node).await;
     server.cmd::<()>(&["SCRIPT", "KILL"]).unwrap();
     until(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
 }
 
-each_adapter!(resp3 a_server_with_too_many_clients_rejects_subscriptions_for_now);
-async fn a_server_with_too_many_clients_rejects_subscriptions_for_now(adapter: Adapter) {
+each_adapter!(resp3 subscribing_at_maxclients_is_a_transient_error);
+async fn subscribing_at_maxclients_is_a_transient_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let mut client = BufReader::new(TcpStream::connect(("127.0.0.1", server.port())).unwrap());
     let mut limit_clients = |limit| {
         let command = format!("CONFIG SET maxclients {limit}\r\n");
         client.get_mut().write_all(command.as_bytes()).unwrap();
-        let mut answer = String::new();
-        client.read_line(&mut answer).unwrap();
-        assert_eq!(answer, "+OK\r\n");
+        let mut reply = String::new();
+        client.read_line(&mut reply).unwrap();
+        assert_eq!(reply, "+OK\r\n");
     };
     limit_clients(1);
-    cannot_subscribe_for_now(&node).await;
+    assert_transient_subscribe_error(&node).await;
     limit_clients(100);
     until(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
 }
 
-each_adapter!(resp3 subscribing_while_the_server_is_loading_causes_no_permanent_error);
-async fn subscribing_while_the_server_is_loading_causes_no_permanent_error(adapter: Adapter) {
+each_adapter!(resp3 subscribing_to_loading_server_is_not_a_permanent_error);
+async fn subscribing_to_loading_server_is_not_a_permanent_error(adapter: Adapter) {
     let server = start_loading();
     let node = adapter.node(&server);
-    // The server accepts subscriptions while it is loading, but not all commands that client
-    // libraries send before them.
+    // A loading server accepts `SUBSCRIBE`, but rejects some of the commands that client libraries
+    // send first.
     if let Err(error) = subscribe(&node, "r").await {
         assert!(!error.kind().is_permanent(), "{error}");
     }
@@ -156,8 +157,8 @@ async fn subscribing_while_the_server_is_loading_causes_no_permanent_error(adapt
     until(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
 }
 
-each_adapter!(resp3 subscribing_to_a_stopped_server_is_an_error);
-async fn subscribing_to_a_stopped_server_is_an_error(adapter: Adapter) {
+each_adapter!(resp3 subscribing_to_dead_server_is_an_error);
+async fn subscribing_to_dead_server_is_an_error(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     let node = adapter.node(&server);
     server.kill();
@@ -166,16 +167,16 @@ async fn subscribing_to_a_stopped_server_is_an_error(adapter: Adapter) {
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
 }
 
-each_adapter!(resp3 subscriptions_end_when_the_server_hangs);
-async fn subscriptions_end_when_the_server_hangs(adapter: Adapter) {
+each_adapter!(resp3 subscriptions_close_when_server_is_unresponsive);
+async fn subscriptions_close_when_server_is_unresponsive(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let short = Duration::from_millis(250);
+    let timeout = Duration::from_millis(250);
     let node = adapter
         .node(&server)
-        .connect_timeout(short)
-        .response_timeout(short);
+        .connect_timeout(timeout)
+        .response_timeout(timeout);
     let mut notifications = subscribe_with_retries(&node, "r").await;
-    server.stop();
+    server.suspend();
     assert_eq!(next(&mut notifications).await, None);
     server.resume();
 }

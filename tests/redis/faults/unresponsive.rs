@@ -1,4 +1,4 @@
-//! Connections that have ended, or no longer answer.
+//! Verifies how a node handles closed and unresponsive connections to a real Redis server.
 
 use std::{
     thread,
@@ -19,17 +19,17 @@ use crate::support::{HOUR, RECOVERY_TIMEOUT, exists, grants_lock, resource, toke
 
 const SHORT: Duration = Duration::from_millis(100);
 
-/// A server without TLS, and one with TLS.
-fn servers(options: &Options) -> [Server; 2] {
+/// Starts a plaintext server and a TLS server.
+fn plain_and_tls_servers(options: &Options) -> [Server; 2] {
     [options.clone(), options.clone().tls()].map(|options| options.start().unwrap())
 }
 
 each_adapter!(
     #[ignore = "slow"]
-    a_connection_that_the_server_closes_while_idle_costs_no_request
+    request_succeeds_after_server_idle_timeout
 );
-async fn a_connection_that_the_server_closes_while_idle_costs_no_request(adapter: Adapter) {
-    for server in servers(&Options::new().args(["--timeout", "1"])) {
+async fn request_succeeds_after_server_idle_timeout(adapter: Adapter) {
+    for server in plain_and_tls_servers(&Options::new().args(["--timeout", "1"])) {
         let node = adapter.node(&server);
         for _ in 0..3 {
             assert!(grants_lock(&node).await, "{}", server.url());
@@ -41,14 +41,14 @@ async fn a_connection_that_the_server_closes_while_idle_costs_no_request(adapter
     }
 }
 
-each_adapter!(sync a_connection_that_ends_while_the_runtime_is_not_running_costs_no_request);
-/// A synchronous program may run its runtime only while it uses a lock.
-fn a_connection_that_ends_while_the_runtime_is_not_running_costs_no_request(adapter: Adapter) {
-    for server in servers(&Options::new()) {
+each_adapter!(sync request_succeeds_after_disconnect_while_runtime_is_not_running);
+/// A synchronous application might only drive its runtime while it's using a lock.
+fn request_succeeds_after_disconnect_while_runtime_is_not_running(adapter: Adapter) {
+    for server in plain_and_tls_servers(&Options::new()) {
         let node = adapter.node(&server);
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         assert!(runtime.block_on(grants_lock(&node)));
-        // Connections are checked after a tenth of a second without requests.
+        // The node checks a connection once it has been idle for 100 ms.
         thread::sleep(2 * SHORT);
         server
             .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
@@ -57,8 +57,8 @@ fn a_connection_that_ends_while_the_runtime_is_not_running_costs_no_request(adap
     }
 }
 
-each_adapter!(a_dead_connection_is_replaced_if_new_ones_work);
-async fn a_dead_connection_is_replaced_if_new_ones_work(adapter: Adapter) {
+each_adapter!(dead_connection_is_replaced_if_reconnect_succeeds);
+async fn dead_connection_is_replaced_if_reconnect_succeeds(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = adapter.open(&proxy.url()).response_timeout(SHORT);
@@ -80,15 +80,15 @@ async fn a_dead_connection_is_replaced_if_new_ones_work(adapter: Adapter) {
     .await;
 }
 
-each_adapter!(requests_to_a_silent_server_fail_at_once);
-async fn requests_to_a_silent_server_fail_at_once(adapter: Adapter) {
+each_adapter!(requests_to_unresponsive_server_fail_fast);
+async fn requests_to_unresponsive_server_fail_fast(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter
         .node(&server)
         .response_timeout(SHORT)
         .connect_timeout(SHORT);
     until(TEST_TIMEOUT, || grants_lock(&node)).await;
-    server.stop();
+    server.suspend();
     let name = resource("r");
     let mine = token("mine");
     until(TEST_TIMEOUT, async || {
@@ -100,8 +100,8 @@ async fn requests_to_a_silent_server_fail_at_once(adapter: Adapter) {
     until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
 }
 
-each_adapter!(after_a_hang_requests_are_executed_once_and_in_order);
-async fn after_a_hang_requests_are_executed_once_and_in_order(adapter: Adapter) {
+each_adapter!(timed_out_requests_execute_once_and_in_order);
+async fn timed_out_requests_execute_once_and_in_order(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter
         .node(&server)
@@ -112,17 +112,17 @@ async fn after_a_hang_requests_are_executed_once_and_in_order(adapter: Adapter) 
     let name = resource("r");
     let mine = token("t");
 
-    server.stop();
-    let late = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-    assert_eq!(late.kind(), FailureKind::TimedOut);
-    assert_eq!(late.delivery(), Delivery::Unknown);
+    server.suspend();
+    let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::TimedOut);
+    assert_eq!(error.delivery(), Delivery::Unknown);
     assert!(
-        late.to_string().ends_with("timed out after 100 ms"),
-        "{late}"
+        error.to_string().ends_with("timed out after 100 ms"),
+        "{error}"
     );
     // The release times out too, but is executed after the acquire.
-    let late = node.release(&name, &mine).await.unwrap_err();
-    assert_eq!(late.kind(), FailureKind::TimedOut);
+    let error = node.release(&name, &mine).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::TimedOut);
     server.resume();
 
     until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
@@ -131,7 +131,7 @@ async fn after_a_hang_requests_are_executed_once_and_in_order(adapter: Adapter) 
         "the release was executed before its acquire"
     );
     assert_eq!(server.calls("evalsha").unwrap(), scripts + 1);
-    // One `SET` for each key, and one for the released lock.
+    // Expect one `SET` per remaining key, plus one for the released lock.
     let keys: u64 = server.cmd(&["DBSIZE"]).unwrap();
     assert_eq!(
         server.calls("set").unwrap(),
@@ -141,23 +141,23 @@ async fn after_a_hang_requests_are_executed_once_and_in_order(adapter: Adapter) 
     assert_eq!(
         server.connections().unwrap(),
         connection,
-        "the node has reconnected"
+        "the node should not have reconnected"
     );
 }
 
-each_adapter!(a_connection_survives_when_the_server_hangs_for_seconds);
+each_adapter!(connection_survives_long_server_hang);
 /// The node must not reconnect: commands on a new connection could overtake those on the old one.
-async fn a_connection_survives_when_the_server_hangs_for_seconds(adapter: Adapter) {
+async fn connection_survives_long_server_hang(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter
         .node(&server)
         .response_timeout(Duration::from_millis(100));
     until(TEST_TIMEOUT, || grants_lock(&node)).await;
     let connections = server.connections().unwrap();
-    server.stop();
-    let is_silent =
+    server.suspend();
+    let is_unresponsive =
         async || node.inspect(&resource("r")).await.unwrap_err().kind() == FailureKind::Unreachable;
-    until(TEST_TIMEOUT, is_silent).await;
+    until(TEST_TIMEOUT, is_unresponsive).await;
     server.resume();
     until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     until(TEST_TIMEOUT, async || {

@@ -1,4 +1,5 @@
-//! The uptime of servers that forget locks when they restart.
+//! Verifies uptime tracking and the `NoPersistence` warning against real Redis servers. A volatile
+//! server is one that loses its locks when it restarts.
 
 use std::{
     sync::{Arc, Mutex},
@@ -15,7 +16,7 @@ use redlocks_tests::{
 
 use crate::support::{HOUR, grants_lock, load_quickly, start_loading, ttl, until};
 
-/// Records the warnings about servers that forget locks.
+/// An observer that records `NoPersistence` warnings.
 #[derive(Debug, Default)]
 struct WarningLog(Mutex<Vec<String>>);
 
@@ -47,7 +48,7 @@ async fn lock(redlock: &Redlock) {
     redlock.lock("r").await.unwrap().release().await;
 }
 
-/// Acquires and releases with a TTL that may be too short for a busy machine.
+/// Acquires and releases a lock, retrying in case the TTL is too short for a loaded machine.
 async fn lock_with_retries(redlock: &Redlock) {
     until(TEST_TIMEOUT, async || {
         match redlock.lock("r").fenced().await {
@@ -58,14 +59,14 @@ async fn lock_with_retries(redlock: &Redlock) {
     .await;
 }
 
-each_adapter!(each_observer_is_warned_once_of_a_new_volatile_server);
-async fn each_observer_is_warned_once_of_a_new_volatile_server(adapter: Adapter) {
+each_adapter!(newly_started_volatile_server_warns_each_observer_once);
+async fn newly_started_volatile_server_warns_each_observer_once(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     let node = adapter.node(&server);
     assert_eq!(
         node.info().volatile_uptime(),
         None,
-        "the node is not connected"
+        "the uptime should be unknown until the node connects"
     );
     let (first, first_log) = redlock(&node, ttl(HOUR));
     lock(&first).await;
@@ -86,8 +87,8 @@ async fn each_observer_is_warned_once_of_a_new_volatile_server(adapter: Adapter)
     assert_eq!(first_log.warnings().len(), 1);
 }
 
-each_adapter!(a_volatile_server_causes_a_warning_after_its_restart);
-async fn a_volatile_server_causes_a_warning_after_its_restart(adapter: Adapter) {
+each_adapter!(volatile_server_restart_triggers_warning);
+async fn volatile_server_restart_triggers_warning(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     let node = adapter.node(&server);
     let (redlock, log) = redlock(&node, ttl(2_000));
@@ -101,7 +102,7 @@ async fn a_volatile_server_causes_a_warning_after_its_restart(adapter: Adapter) 
     server.restart().unwrap();
     until(TEST_TIMEOUT, || grants_lock(&node)).await;
     lock_with_retries(&redlock).await;
-    // On a busy machine, the restart may no longer be recent.
+    // On a loaded machine, the uptime may already exceed the TTL.
     if node.info().volatile_uptime().unwrap() < Duration::from_secs(2) {
         assert_eq!(log.warnings().len(), 1);
     }
@@ -111,22 +112,22 @@ each_adapter!(persistent_and_quarantined_servers_cause_no_warning);
 async fn persistent_and_quarantined_servers_cause_no_warning(adapter: Adapter) {
     let mut persistent = Options::new().persistent().start().unwrap();
     let rules = ["~*", "&*", "+@all", "-info"];
-    let silent = Options::new()
+    let without_info = Options::new()
         .user("poor", "secret", rules)
         .start()
         .unwrap();
     let plain = Server::start().unwrap();
-    let cautious = adapter
+    let quarantined = adapter
         .node(&plain)
         .restart_policy(RestartPolicy::Quarantine {
             max_ttl: ttl(60_000),
         })
         .unwrap();
-    cautious.check().await.unwrap_err();
-    assert_eq!(cautious.info().volatile_uptime(), None);
+    quarantined.check().await.unwrap_err();
+    assert_eq!(quarantined.info().volatile_uptime(), None);
     for node in [
         adapter.node(&persistent),
-        adapter.open(&silent.url_for("poor").unwrap()),
+        adapter.open(&without_info.url_for("poor").unwrap()),
     ] {
         let (redlock, log) = redlock(&node, ttl(60_000));
         lock(&redlock).await;
@@ -144,9 +145,9 @@ async fn persistent_and_quarantined_servers_cause_no_warning(adapter: Adapter) {
     assert_eq!(log.warnings(), Vec::<String>::new());
 }
 
-each_adapter!(a_server_that_is_loading_its_file_causes_no_warning);
-/// While Redis loads its append-only file, it reports that the file is disabled.
-async fn a_server_that_is_loading_its_file_causes_no_warning(adapter: Adapter) {
+each_adapter!(server_loading_aof_causes_no_warning);
+/// Redis reports AOF as disabled while it's loading the file.
+async fn server_loading_aof_causes_no_warning(adapter: Adapter) {
     let server = start_loading();
     let node = adapter.node(&server);
     let (redlock, log) = redlock(&node, ttl(HOUR));
@@ -163,16 +164,16 @@ async fn a_server_that_is_loading_its_file_causes_no_warning(adapter: Adapter) {
     );
 }
 
-each_adapter!(the_uptime_is_not_read_for_each_lock);
-async fn the_uptime_is_not_read_for_each_lock(adapter: Adapter) {
+each_adapter!(uptime_is_not_queried_per_lock);
+async fn uptime_is_not_queried_per_lock(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let (redlock, _) = redlock(&node, ttl(60_000));
     lock(&redlock).await;
-    let asked = server.calls("info").unwrap();
+    let before = server.calls("info").unwrap();
     for _ in 0..10 {
         lock(&redlock).await;
     }
     // Reading the statistics adds one `INFO` call itself.
-    assert_eq!(server.calls("info").unwrap(), asked + 1);
+    assert_eq!(server.calls("info").unwrap(), before + 1);
 }

@@ -1,4 +1,5 @@
-//! No command is sent twice, even after its connection has ended.
+//! Verifies against a real Redis server that `fred` never resends a command, even after losing its
+//! connection.
 
 use std::pin::pin;
 
@@ -12,10 +13,10 @@ use redlocks_tests::{
 
 use super::{node, open};
 use crate::support::{
-    HOUR, exists, grants_lock, record_commands, recorded, resource, token, ttl, until,
+    HOUR, exists, grants_lock, record_commands, recorded_commands, resource, token, ttl, until,
 };
 
-/// Sends an acquire, and drops it.
+/// Sends an acquire and cancels it before the reply arrives.
 async fn send_and_drop(node: &FredNode, name: &str) {
     let name = resource(name);
     let mine = token("mine");
@@ -27,11 +28,11 @@ async fn send_and_drop(node: &FredNode, name: &str) {
 }
 
 #[tokio::test]
-async fn a_dropped_command_is_not_sent_again_after_a_restart() {
+async fn cancelled_command_is_not_resent_after_restart() {
     let mut server = Server::start().unwrap();
     let node = node(&server);
     assert!(grants_lock(&node).await);
-    server.stop();
+    server.suspend();
     send_and_drop(&node, "r").await;
     server.kill();
     server.restart().unwrap();
@@ -42,32 +43,32 @@ async fn a_dropped_command_is_not_sent_again_after_a_restart() {
     assert_eq!(
         server.calls("set").unwrap(),
         keys,
-        "a command was sent again after the restart"
+        "a command was resent after the restart"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_without_an_answer_is_executed_once() {
+async fn command_with_lost_reply_executes_once() {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = open(&proxy.url());
     assert!(grants_lock(&node).await);
     record_commands(&server);
-    let lose_the_next_answer =
+    let drop_next_reply =
         || proxy.on_request_containing("mine", Direction::Replies, Flow::CutAfter(0));
     let name = resource("r");
     let mine = token("mine");
-    lose_the_next_answer();
+    drop_next_reply();
     let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Closed, "{error}");
     assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
     until(TEST_TIMEOUT, || async { node.inspect(&name).await.is_ok() }).await;
-    assert_eq!(recorded(&server, "SET", "mine").len(), 1);
+    assert_eq!(recorded_commands(&server, "SET", "mine").len(), 1);
 
-    lose_the_next_answer();
+    drop_next_reply();
     let error = node.release(&name, &mine).await.unwrap_err();
     assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
     until(TEST_TIMEOUT, || async { node.inspect(&name).await.is_ok() }).await;
     assert!(!exists(&server, name.as_str()));
-    assert_eq!(recorded(&server, "EVALSHA", "mine").len(), 1);
+    assert_eq!(recorded_commands(&server, "EVALSHA", "mine").len(), 1);
 }

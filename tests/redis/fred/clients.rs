@@ -1,4 +1,5 @@
-//! Nodes created from the application's client or pool, which share only its configuration.
+//! Verifies against a real Redis server that a node created from the application's `fred` client or
+//! pool shares only its configuration.
 
 use std::time::Duration;
 
@@ -97,7 +98,7 @@ async fn assert_unaffected_by_mismatched_replies(
 
     held.release().await;
     let guard = contender.lock("payout").try_acquire().await.unwrap();
-    let guard = guard.expect("the lock is free");
+    let guard = guard.expect("the lock should be free");
     assert!(holder.lock("payout").try_acquire().await.unwrap().is_none());
     guard.release().await;
     assert!(!exists(server, "payout"));

@@ -1,4 +1,4 @@
-//! `FredConnection` without a node.
+//! Verifies the errors that a bare `FredConnection` reports, using a real Redis server.
 
 use std::pin::pin;
 
@@ -13,7 +13,7 @@ use redlocks_tests::{adapter::TEST_TIMEOUT, server::Server};
 use crate::support::{exists, until};
 
 #[tokio::test]
-async fn the_error_of_another_command_is_not_taken_for_a_refusal() {
+async fn error_from_another_command_is_not_mistaken_for_refusal() {
     let server = Server::start().unwrap();
     let connection = connect(&server).await.connection;
     // `fred` passes a `CLUSTERDOWN` error to every pending command.
@@ -26,7 +26,7 @@ async fn the_error_of_another_command_is_not_taken_for_a_refusal() {
         .arg("NX")
         .arg("PX")
         .arg("3600000");
-    server.stop();
+    server.suspend();
     let mut replies = pin!(join(connection.send(&failing), connection.send(&acquire)));
     for _ in 0..50 {
         assert!(futures::poll!(&mut replies).is_pending());
@@ -48,7 +48,7 @@ async fn the_error_of_another_command_is_not_taken_for_a_refusal() {
 }
 
 #[tokio::test]
-async fn a_command_after_the_end_of_the_connection_fails() {
+async fn command_on_closed_connection_fails() {
     let mut server = Server::start().unwrap();
     let Opened {
         connection, closed, ..

@@ -1,4 +1,5 @@
-//! Nodes from a configuration of `fred`. The conformance suite checks them with RESP2.
+//! Verifies config validation and RESP3 support for nodes built from a `fred` `Config`, using a
+//! real Redis server. The conformance suite covers these nodes with RESP2.
 
 use fred::types::{RespVersion, config::Config};
 use redlock_core::LockNode;
@@ -12,7 +13,7 @@ use super::node;
 use crate::support::notifications::{acquire_and_release, next, release_notification, subscribe};
 
 #[tokio::test]
-async fn a_node_with_resp3_and_one_with_resp2_notify_each_other() {
+async fn resp2_and_resp3_nodes_notify_each_other() {
     let server = Server::start().unwrap();
     let config = Config {
         version: RespVersion::RESP3,
@@ -32,7 +33,7 @@ async fn a_node_with_resp3_and_one_with_resp2_notify_each_other() {
 }
 
 #[test]
-fn an_invalid_configuration_is_rejected_when_the_node_is_created() {
+fn invalid_config_is_rejected_at_construction() {
     let settings = Config {
         username: Some("u".into()),
         ..Config::default()

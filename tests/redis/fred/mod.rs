@@ -1,4 +1,4 @@
-//! What concerns only the `fred` crate.
+//! Verifies behavior specific to the `fred` adapter, mostly against real Redis servers.
 
 mod at_most_once;
 mod clients;
@@ -16,7 +16,7 @@ fn node(server: &Server) -> FredNode {
     open(&server.url())
 }
 
-/// A node with timeouts that are long enough for a busy machine.
+/// Opens a node with timeouts generous enough for a loaded machine.
 fn open(url: &str) -> FredNode {
     with_test_timeouts(FredNode::open(url).unwrap())
 }

@@ -1,4 +1,4 @@
-//! Notifications of releases through `fred`.
+//! Verifies pub/sub release notifications with `fred`, against real and simulated Redis servers.
 
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ use crate::support::{
     poll_and_drop, resource, subscribe_with_retries, token, ttl, until,
 };
 
-/// Acquires and releases a lock, and waits for the notification.
-async fn expect_notification(node: &FredNode, name: &str, notifications: &mut Notifications) {
+/// Acquires and releases a lock, and asserts that a notification arrives.
+async fn assert_release_notifies(node: &FredNode, name: &str, notifications: &mut Notifications) {
     let name = resource(name);
     let mine = token("mine");
     assert_eq!(
@@ -32,8 +32,9 @@ async fn expect_notification(node: &FredNode, name: &str, notifications: &mut No
     assert_eq!(next(notifications).await.unwrap().next, None);
 }
 
-/// A node for each version of the protocol, with a user that can subscribe to some channels only.
-fn restricted_users(server: &Server) -> [FredNode; 2] {
+/// Returns a RESP2 node and a RESP3 node whose ACL only allows subscribing to resources that start
+/// with `allowed` or `also`.
+fn restricted_nodes(server: &Server) -> [FredNode; 2] {
     let user = [
         "ACL",
         "SETUSER",
@@ -56,16 +57,16 @@ fn restricted_users(server: &Server) -> [FredNode; 2] {
 }
 
 #[tokio::test]
-async fn a_rejected_subscription_does_not_affect_others() {
+async fn rejected_subscription_does_not_affect_others() {
     let server = Server::start().unwrap();
-    for node in restricted_users(&server) {
+    for node in restricted_nodes(&server) {
         let mut notifications = subscribe(&node, "allowed").await.unwrap();
         for _ in 0..20 {
             let error = subscribe(&node, "forbidden").await.err().unwrap();
             assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
             assert!(error.to_string().contains("NOPERM"), "{error}");
             let also = subscribe(&node, "also").await.unwrap();
-            expect_notification(&node, "allowed", &mut notifications).await;
+            assert_release_notifies(&node, "allowed", &mut notifications).await;
             drop(also);
         }
         // One connection for commands, and one for notifications.
@@ -79,7 +80,7 @@ async fn a_rejected_subscription_does_not_affect_others() {
 }
 
 #[tokio::test]
-async fn users_need_only_the_permissions_that_they_use() {
+async fn subscriber_and_publisher_need_only_their_own_acl_permissions() {
     let server = Server::start().unwrap();
     let user = [
         "ACL",
@@ -103,7 +104,8 @@ async fn users_need_only_the_permissions_that_they_use() {
         "allchannels",
         "+@all",
     ];
-    // The subscriber can set no flag, so it is notified by a user that cannot look for one.
+    // The subscriber isn't allowed to set its flag. Denying `EXISTS` stops the publisher from
+    // checking for the flag, so it publishes regardless.
     let denied = ["-subscribe", "-unsubscribe", "-ping", "-exists"];
     server.cmd::<()>(&[&user[..], &denied].concat()).unwrap();
     let [subscriber, publisher] = ["subscriber", "publisher"].map(|name| {
@@ -113,30 +115,30 @@ async fn users_need_only_the_permissions_that_they_use() {
         ))
     });
     let mut notifications = subscribe(&subscriber, "r").await.unwrap();
-    expect_notification(&publisher, "r", &mut notifications).await;
+    assert_release_notifies(&publisher, "r", &mut notifications).await;
     drop((
         notifications,
         subscribe(&subscriber, "other").await.unwrap(),
     ));
-    // The error names the forbidden command, although others are forbidden too.
+    // The error must name `SUBSCRIBE`, even though other commands are denied too.
     let error = subscribe(&publisher, "r").await.err().unwrap();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("'subscribe'"), "{error}");
 }
 
 #[tokio::test]
-async fn of_many_concurrent_subscriptions_only_the_forbidden_ones_fail() {
+async fn concurrent_subscriptions_fail_only_where_acl_denies_them() {
     let server = Server::start().unwrap();
-    for node in restricted_users(&server) {
+    for node in restricted_nodes(&server) {
         let names: Vec<_> = (0..60)
             .map(|number| match number % 3 {
                 0 => format!("forbidden {number}"),
                 _ => format!("allowed {number}"),
             })
             .collect();
-        let asked = join_all(names.iter().map(|name| subscribe(&node, name))).await;
+        let results = join_all(names.iter().map(|name| subscribe(&node, name))).await;
         let mut received = 0;
-        for (name, notifications) in names.iter().zip(asked) {
+        for (name, notifications) in names.iter().zip(results) {
             match notifications {
                 Ok(mut notifications) => {
                     assert!(name.starts_with("allowed"), "{name}");
@@ -152,21 +154,21 @@ async fn of_many_concurrent_subscriptions_only_the_forbidden_ones_fail() {
 }
 
 #[tokio::test]
-async fn concurrent_subscriptions_share_a_connection_and_commands() {
+async fn concurrent_subscriptions_are_batched_on_one_connection() {
     let server = Server::start().unwrap();
     let node = node(&server);
     let names: Vec<_> = (0..100).map(|number| number.to_string()).collect();
     let all = join_all(names.iter().map(|name| subscribe(&node, name))).await;
     assert!(all.iter().all(Result::is_ok));
-    // The other connection has set the subscriber flags.
+    // The second connection is the command connection, which set the subscriber flags.
     assert_eq!(server.connections().unwrap().len(), 2);
     assert!(server.calls("subscribe").unwrap() < 10);
 }
 
 #[tokio::test]
-async fn late_answers_are_assigned_to_the_right_commands() {
+async fn delayed_replies_are_matched_to_their_commands() {
     for millis in [0, 5, 40] {
-        let address = simulated_server::refusing("forbidden", Duration::from_millis(millis));
+        let address = simulated_server::start("forbidden", Duration::from_millis(millis));
         let node = open(&format!("redis://{address}"));
         let mut notifications = subscribe(&node, "allowed").await.unwrap();
         for _ in 0..3 {
@@ -176,14 +178,14 @@ async fn late_answers_are_assigned_to_the_right_commands() {
         }
         assert!(
             futures::poll!(notifications.next()).is_pending(),
-            "the subscription has ended"
+            "the subscription should still be open"
         );
     }
 }
 
 #[tokio::test]
-async fn a_missing_answer_ends_the_connection() {
-    let address = simulated_server::refusing("forbidden", 2 * TEST_TIMEOUT);
+async fn reply_timeout_closes_pubsub_connection() {
+    let address = simulated_server::start("forbidden", 2 * TEST_TIMEOUT);
     let node = FredNode::open(format!("redis://{address}")).unwrap();
     let mut notifications = subscribe_with_retries(&node, "allowed").await;
     let error = subscribe(&node, "forbidden").await.err().unwrap();
@@ -192,12 +194,12 @@ async fn a_missing_answer_ends_the_connection() {
         "{error}"
     );
     assert_eq!(next(&mut notifications).await, None);
-    // The next connection works.
+    // Subscribing works again on a new connection.
     drop(subscribe_with_retries(&node, "allowed").await);
 }
 
 #[tokio::test]
-async fn after_an_overflow_each_subscriber_has_a_notification() {
+async fn every_subscriber_is_notified_after_buffer_overflow() {
     let server = Server::start().unwrap();
     let node = node(&server);
     let mut busy = subscribe(&node, "busy").await.unwrap();
@@ -215,34 +217,34 @@ async fn after_an_overflow_each_subscriber_has_a_notification() {
 }
 
 #[tokio::test]
-async fn subscriptions_without_messages_stay_open() {
+async fn idle_subscriptions_stay_open() {
     let server = Server::start().unwrap();
-    let nodes = restricted_users(&server);
+    let nodes = restricted_nodes(&server);
     let mut all = join_all(nodes.iter().map(|node| subscribe(node, "allowed"))).await;
     let before = server.calls("ping").unwrap();
-    // The nodes check their connections regularly.
+    // Wait for a few of the nodes' periodic health checks.
     until(TEST_TIMEOUT, || async {
         server.calls("ping").unwrap() > before + 3
     })
     .await;
     for (node, notifications) in nodes.iter().zip(&mut all) {
-        expect_notification(node, "allowed", notifications.as_mut().unwrap()).await;
+        assert_release_notifies(node, "allowed", notifications.as_mut().unwrap()).await;
     }
 }
 
 #[tokio::test]
-async fn subscriptions_end_when_the_node_connects_to_another_server() {
+async fn subscriptions_close_on_reconnect_to_different_server() {
     let servers = [Server::start().unwrap(), Server::start().unwrap()];
     let proxy = Proxy::start(&servers[0]).unwrap();
     let node = open(&proxy.url());
     assert!(grants_lock(&node).await);
     let mut notifications = subscribe(&node, "r").await.unwrap();
-    // A new connection to the same server does not end subscriptions.
+    // Reconnecting to the same server leaves subscriptions open.
     servers[0]
         .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
         .unwrap();
     until(TEST_TIMEOUT, || grants_lock(&node)).await;
-    expect_notification(&node, "r", &mut notifications).await;
+    assert_release_notifies(&node, "r", &mut notifications).await;
 
     proxy.redirect_to(&servers[1]);
     servers[0]
@@ -251,21 +253,21 @@ async fn subscriptions_end_when_the_node_connects_to_another_server() {
     until(TEST_TIMEOUT, || grants_lock(&node)).await;
     assert_eq!(next(&mut notifications).await, None);
     let mut notifications = subscribe(&node, "r").await.unwrap();
-    expect_notification(&node, "r", &mut notifications).await;
+    assert_release_notifies(&node, "r", &mut notifications).await;
 }
 
 #[tokio::test]
-async fn without_subscriptions_no_task_and_no_connection_is_left() {
+async fn dropped_subscriptions_leak_no_tasks_or_connections() {
     let server = Server::start().unwrap();
     let tasks = || Handle::current().metrics().num_alive_tasks();
     let node = node(&server);
-    // The connection for commands stays open.
+    // Open the command connection up front, since it outlives the subscriptions.
     node.check().await.unwrap();
-    let for_commands = tasks();
+    let baseline = tasks();
     for polls in [0, 1, 2, 3, 10] {
         // Cancel the subscription before, during and after connecting.
         poll_and_drop(subscribe(&node, "r"), polls).await;
-        until(TEST_TIMEOUT, || async { tasks() <= for_commands }).await;
+        until(TEST_TIMEOUT, || async { tasks() <= baseline }).await;
         until(TEST_TIMEOUT, || async {
             server.connections().unwrap().len() == 1
         })
@@ -274,7 +276,7 @@ async fn without_subscriptions_no_task_and_no_connection_is_left() {
     // A subscription keeps working after its node is dropped.
     let mut notifications = subscribe(&node, "r").await.unwrap();
     drop(node);
-    expect_notification(&super::node(&server), "r", &mut notifications).await;
+    assert_release_notifies(&super::node(&server), "r", &mut notifications).await;
     drop(notifications);
     until(TEST_TIMEOUT, || async { tasks() == 0 }).await;
     until(TEST_TIMEOUT, || async {

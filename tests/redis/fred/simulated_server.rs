@@ -1,4 +1,4 @@
-//! A simulated server, for answers that are hard to provoke from a real one.
+//! A minimal pub/sub server, for reply timings that are hard to reproduce with real Redis.
 
 use std::{
     collections::HashSet,
@@ -8,31 +8,31 @@ use std::{
     time::Duration,
 };
 
-/// Starts a server that rejects subscriptions to the `forbidden` channels, and then delays its next
-/// answer by `late`.
-pub(crate) fn refusing(forbidden: &'static str, late: Duration) -> SocketAddr {
+/// Starts a server that rejects subscriptions to channels whose name contains `forbidden`. After
+/// each rejection, it waits for `delay` before replying to the next `PING`.
+pub(crate) fn start(forbidden: &'static str, delay: Duration) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     thread::spawn(move || {
         for stream in listener.incoming() {
-            thread::spawn(move || serve(stream.unwrap(), forbidden, late));
+            thread::spawn(move || serve(stream.unwrap(), forbidden, delay));
         }
     });
     address
 }
 
-/// Answers until the client closes the connection.
-fn serve(mut stream: TcpStream, forbidden: &str, late: Duration) {
-    let mut lines = BufReader::new(stream.try_clone().unwrap());
+/// Serves commands until the client disconnects.
+fn serve(mut stream: TcpStream, forbidden: &str, delay: Duration) {
+    let mut reader = BufReader::new(stream.try_clone().unwrap());
     let mut channels = HashSet::new();
-    let mut refused = false;
-    while let Some(words) = command(&mut lines) {
-        let words: Vec<_> = words.iter().map(String::as_str).collect();
-        let answer = match words[..] {
+    let mut rejected = false;
+    while let Some(args) = read_command(&mut reader) {
+        let args: Vec<_> = args.iter().map(String::as_str).collect();
+        let reply = match args[..] {
             ["PING"] => {
-                if refused {
-                    thread::sleep(late);
-                    refused = false;
+                if rejected {
+                    thread::sleep(delay);
+                    rejected = false;
                 }
                 match channels.is_empty() {
                     true => "+PONG\r\n".to_owned(),
@@ -40,23 +40,23 @@ fn serve(mut stream: TcpStream, forbidden: &str, late: Duration) {
                 }
             }
             ["SUBSCRIBE", ref names @ ..] if names.iter().any(|name| name.contains(forbidden)) => {
-                refused = true;
+                rejected = true;
                 "-NOPERM forbidden channel\r\n".to_owned()
             }
             [verb @ ("SUBSCRIBE" | "UNSUBSCRIBE"), ref names @ ..] => {
                 let verb = verb.to_lowercase();
-                let answers = names.iter().map(|name| {
+                let replies = names.iter().map(|name| {
                     match &*verb {
                         "subscribe" => drop(channels.insert((*name).to_owned())),
                         _ => drop(channels.remove(*name)),
                     }
                     format!("*3\r\n{}{}:{}\r\n", bulk(&verb), bulk(name), channels.len())
                 });
-                answers.collect()
+                replies.collect()
             }
             _ => "-ERR unknown command\r\n".to_owned(),
         };
-        if stream.write_all(answer.as_bytes()).is_err() {
+        if stream.write_all(reply.as_bytes()).is_err() {
             return;
         }
     }
@@ -66,22 +66,22 @@ fn bulk(text: &str) -> String {
     format!("${}\r\n{text}\r\n", text.len())
 }
 
-/// Reads the words of the next command.
-fn command(lines: &mut impl BufRead) -> Option<Vec<String>> {
-    let count = number(lines, '*')?;
+/// Reads the next command's name and arguments.
+fn read_command(reader: &mut impl BufRead) -> Option<Vec<String>> {
+    let count = read_length(reader, '*')?;
     (0..count)
         .map(|_| {
-            let length = number(lines, '$')?;
+            let length = read_length(reader, '$')?;
             let mut text = vec![0; length + 2];
-            lines.read_exact(&mut text).ok()?;
+            reader.read_exact(&mut text).ok()?;
             text.truncate(length);
             String::from_utf8(text).ok()
         })
         .collect()
 }
 
-fn number(lines: &mut impl BufRead, mark: char) -> Option<usize> {
+fn read_length(reader: &mut impl BufRead, prefix: char) -> Option<usize> {
     let mut line = String::new();
-    lines.read_line(&mut line).ok()?;
-    line.trim_end().strip_prefix(mark)?.parse().ok()
+    reader.read_line(&mut line).ok()?;
+    line.trim_end().strip_prefix(prefix)?.parse().ok()
 }

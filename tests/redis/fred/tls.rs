@@ -1,4 +1,4 @@
-//! The checks of certificates by `fred`.
+//! Verifies the TLS handshake and certificate validation with `fred`, against real Redis servers.
 
 use fred::types::config::{Config, ServerConfig};
 use redlock_core::{Delivery, FailureKind, LockNode};
@@ -11,7 +11,7 @@ use redlocks_tests::{
 use crate::support::resource;
 
 #[tokio::test]
-async fn a_server_without_tls_is_unreachable_through_tls() {
+async fn tls_connection_to_plaintext_server_fails() {
     let secure = Options::new().tls().start().unwrap();
     let plain = Server::start().unwrap();
     let config = Config {
@@ -25,9 +25,9 @@ async fn a_server_without_tls_is_unreachable_through_tls() {
 }
 
 #[tokio::test]
-async fn the_name_of_the_server_is_verified() {
+async fn tls_host_name_is_verified() {
     let server = Options::new().tls().start().unwrap();
-    // This is the same server, but its certificate does not have this address.
+    // This address reaches the same server, but isn't listed in its certificate.
     let address = ServerConfig::new_centralized("0.0.0.0", server.port());
     let node = FredNode::new(Config {
         server: address,

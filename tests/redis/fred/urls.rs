@@ -1,11 +1,12 @@
-//! URLs that the other adapters support, but `fred` does not.
+//! Verifies that `FredNode` rejects URLs that other adapters accept but `fred` can't use. No server
+//! is needed.
 
 use redlocks::{adapter::UrlProblem, fred::FredNode};
 
 use crate::support::assert_url_problem;
 
 #[test]
-fn urls_that_fred_cannot_use_are_invalid() {
+fn urls_unsupported_by_fred_are_rejected() {
     for (url, problem) in [
         ("redis://:secret@h/256", UrlProblem::DatabaseOutOfRange),
         ("rediss://:secret@h#insecure", UrlProblem::Insecure),

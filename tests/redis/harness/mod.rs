@@ -1,6 +1,7 @@
-//! Tests of the harness itself: `redlocks_tests::server` and `redlocks_tests::outages`.
+//! Verifies the test harness itself (`redlocks_tests::server` and `redlocks_tests::outages`)
+//! against real Redis servers.
 //!
-//! A part of the harness needs a test here only if its failure would not make another test fail.
+//! Only add a test here for harness bugs that wouldn't cause any other test to fail.
 
 mod outages;
 mod proxy;

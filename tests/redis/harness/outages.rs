@@ -1,4 +1,5 @@
-//! The outage suite detects nodes with defects.
+//! Verifies that the outage suite catches bugs, by running deliberately broken nodes against a real
+//! Redis server.
 
 use std::sync::Arc;
 
@@ -8,28 +9,28 @@ use redlock_core::{
 use redlocks::redis_rs::RedisNode;
 use redlocks_tests::{
     adapter::with_test_timeouts,
-    outages::{Failed, Outage, run},
+    outages::{BoxError, Outage, run},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Defect {
-    /// Resends an acquire that got no answer.
-    Repeats,
-    /// Reports for each failure that nothing was sent.
+    /// Resends an acquire that got no reply.
+    Resends,
+    /// Reports every failed acquire as not sent.
     ReportsNotSent,
     /// Reports a failed acquire as granted.
-    InventsVotes,
+    FabricatesVotes,
     /// Reports a release without executing it.
-    KeepsKeys,
-    /// Leaks a task with each request.
-    LeavesTasks,
+    LeaksKeys,
+    /// Leaks a task on every acquire.
+    LeaksTasks,
 }
 
 #[derive(Debug)]
-struct Broken(RedisNode, Defect);
+struct BrokenNode(RedisNode, Defect);
 
 #[async_trait]
-impl LockNode for Broken {
+impl LockNode for BrokenNode {
     fn label(&self) -> &str {
         self.0.label()
     }
@@ -37,19 +38,19 @@ impl LockNode for Broken {
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
         match request.operation {
             Operation::Acquire { .. } => {}
-            Operation::Release { .. } if self.1 == Defect::KeepsKeys => {
+            Operation::Release { .. } if self.1 == Defect::LeaksKeys => {
                 return Ok(Vote::granted().into());
             }
             _ => return self.0.call(request).await,
         }
-        if self.1 == Defect::LeavesTasks {
+        if self.1 == Defect::LeaksTasks {
             tokio::spawn(std::future::pending::<()>());
         }
         match (self.0.call(request).await, self.1) {
-            (Err(_), Defect::Repeats) => self.0.call(request).await,
+            (Err(_), Defect::Resends) => self.0.call(request).await,
             (Err(error), Defect::ReportsNotSent) => Err(error.with_delivery(Delivery::NotSent)),
-            (Err(_), Defect::InventsVotes) => Ok(Vote::granted().into()),
-            (answer, _) => answer,
+            (Err(_), Defect::FabricatesVotes) => Ok(Vote::granted().into()),
+            (result, _) => result,
         }
     }
 
@@ -62,39 +63,39 @@ impl LockNode for Broken {
     }
 }
 
-impl Drop for Broken {
+impl Drop for BrokenNode {
     fn drop(&mut self) {
-        if self.1 == Defect::LeavesTasks {
+        if self.1 == Defect::LeaksTasks {
             // With time paused, the idle runtime skips straight to the suite's timeout.
             tokio::time::pause();
         }
     }
 }
 
-async fn fails(outage: Outage, defect: Defect, sentence: &str) {
-    let connect = async |url: String| -> Result<Arc<dyn LockNode>, Failed> {
+async fn assert_detected(outage: Outage, defect: Defect, expected: &str) {
+    let connect = async |url: String| -> Result<Arc<dyn LockNode>, BoxError> {
         let inner = match outage {
-            // Only a timeout ends a lost request.
+            // Keep the default timeouts, since a dropped request can only fail by timing out.
             Outage::LostRequests => RedisNode::open(&url)?,
             _ => with_test_timeouts(RedisNode::open(&url)?),
         };
-        let node: Arc<dyn LockNode> = Arc::new(Broken(inner, defect));
+        let node: Arc<dyn LockNode> = Arc::new(BrokenNode(inner, defect));
         Ok(node)
     };
     let error = run(outage, connect).await.unwrap_err().to_string();
-    assert!(error.contains(sentence), "{defect:?}: {error}");
+    assert!(error.contains(expected), "{defect:?}: {error}");
 }
 
 #[tokio::test]
-async fn a_repeated_command_is_detected() {
-    let repeated = "answered in an outage: Ok(Granted";
-    fails(Outage::CutInReply, Defect::Repeats, repeated).await;
+async fn resent_command_is_detected() {
+    let expected = "got a response during the outage: Ok(Granted";
+    assert_detected(Outage::CutMidReply, Defect::Resends, expected).await;
 }
 
 #[tokio::test]
-async fn a_wrong_delivery_is_detected() {
-    fails(
-        Outage::CutInReply,
+async fn wrong_delivery_status_is_detected() {
+    assert_detected(
+        Outage::CutMidReply,
         Defect::ReportsNotSent,
         "but its delivery is NotSent",
     )
@@ -102,31 +103,31 @@ async fn a_wrong_delivery_is_detected() {
 }
 
 #[tokio::test]
-async fn an_invented_vote_is_detected() {
-    fails(
+async fn fabricated_vote_is_detected() {
+    assert_detected(
         Outage::LostRequests,
-        Defect::InventsVotes,
-        "answered in an outage",
+        Defect::FabricatesVotes,
+        "got a response during the outage",
     )
     .await;
 }
 
 #[tokio::test]
-async fn a_leftover_key_is_detected() {
-    fails(
+async fn leaked_key_is_detected() {
+    assert_detected(
         Outage::Killed,
-        Defect::KeepsKeys,
-        "keys are left after their release",
+        Defect::LeaksKeys,
+        "keys remain after release",
     )
     .await;
 }
 
 #[tokio::test]
-async fn a_leftover_task_is_detected() {
-    fails(
+async fn leaked_task_is_detected() {
+    assert_detected(
         Outage::Refused,
-        Defect::LeavesTasks,
-        "the tasks of a dropped node",
+        Defect::LeaksTasks,
+        "the dropped node's tasks",
     )
     .await;
 }

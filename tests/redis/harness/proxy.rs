@@ -1,4 +1,4 @@
-//! The proxy of the module `server`, with real clients and servers.
+//! Verifies the fault-injecting `Proxy`, using raw TCP clients and a real Redis server.
 
 use std::{
     fs,
@@ -16,7 +16,7 @@ fn start() -> (Server, Proxy) {
     (server, proxy)
 }
 
-/// A client with a read timeout of a minute.
+/// Connects to the proxy with a one-minute read timeout.
 fn client(proxy: &Proxy) -> TcpStream {
     let client = TcpStream::connect(("127.0.0.1", proxy.port())).unwrap();
     client
@@ -37,7 +37,7 @@ fn receive(mut client: &TcpStream, bytes: usize) -> String {
     String::from_utf8(reply).unwrap()
 }
 
-/// Reads until the connection ends.
+/// Reads until the connection is closed or reset.
 fn read_to_end(mut client: &TcpStream) -> String {
     let mut reply = Vec::new();
     match client.read_to_end(&mut reply) {
@@ -47,26 +47,26 @@ fn read_to_end(mut client: &TcpStream) -> String {
     String::from_utf8(reply).unwrap()
 }
 
-/// Checks that a request is answered.
-fn ping(client: &TcpStream) {
+/// Asserts that `PING` gets a `PONG`.
+fn assert_responds(client: &TcpStream) {
     send(client, "PING");
     assert_eq!(receive(client, 7), "+PONG\r\n");
 }
 
 #[test]
-fn one_connection_can_be_closed_in_the_middle_of_a_reply() {
+fn connection_can_be_cut_mid_reply() {
     let (_server, proxy) = start();
     let cut = client(&proxy);
-    ping(&cut);
+    assert_responds(&cut);
     proxy.set(Direction::Replies, Flow::CutAfter(3));
     send(&cut, "PING");
     assert_eq!(read_to_end(&cut), "+PO");
-    ping(&client(&proxy));
+    assert_responds(&client(&proxy));
 }
 
-/// Otherwise, the handshake of a pool's other connection could use up a cut.
+/// Otherwise, another pooled connection's handshake could consume the fault.
 #[test]
-fn a_flow_that_a_request_has_started_spares_other_connections() {
+fn request_triggered_fault_does_not_affect_other_connections() {
     let (server, proxy) = start();
     let cut = client(&proxy);
     proxy.on_request_containing("list", Direction::Replies, Flow::CutAfter(1));
@@ -74,13 +74,13 @@ fn a_flow_that_a_request_has_started_spares_other_connections() {
     proxy
         .wait_until(|traffic| traffic.requests.passed > 0)
         .unwrap();
-    ping(&client(&proxy));
+    assert_responds(&client(&proxy));
     server.cmd::<u64>(&["LPUSH", "list", "item"]).unwrap();
     assert_eq!(read_to_end(&cut), "*");
 }
 
 #[test]
-fn no_reply_follows_a_lost_one() {
+fn nothing_is_delivered_after_a_dropped_reply() {
     let (server, proxy) = start();
     let client = client(&proxy);
     proxy.set(Direction::Replies, Flow::Drop);
@@ -98,10 +98,10 @@ fn no_reply_follows_a_lost_one() {
 }
 
 #[test]
-fn requests_that_were_held_back_arrive_in_order() {
+fn held_requests_arrive_in_order() {
     let (server, proxy) = start();
     let client = client(&proxy);
-    ping(&client);
+    assert_responds(&client);
     proxy.set(Direction::Requests, Flow::Hold);
     send(&client, "SET key value");
     proxy
@@ -117,16 +117,17 @@ fn requests_that_were_held_back_arrive_in_order() {
 fn bytes_can_be_delayed_and_throttled() {
     let (_server, proxy) = start();
     let client = client(&proxy);
-    let took = |direction, flow| {
+    let time_ping = |direction, flow| {
         proxy.set(direction, flow);
         let start = Instant::now();
-        ping(&client);
+        assert_responds(&client);
         proxy.heal().unwrap();
         start.elapsed()
     };
     for direction in [Direction::Requests, Direction::Replies] {
         assert!(
-            took(direction, Flow::Delay(Duration::from_millis(60))) >= Duration::from_millis(60)
+            time_ping(direction, Flow::Delay(Duration::from_millis(60)))
+                >= Duration::from_millis(60)
         );
     }
     proxy.set(Direction::Requests, Flow::Delay(Duration::MAX));
@@ -140,41 +141,40 @@ fn bytes_can_be_delayed_and_throttled() {
     proxy.heal().unwrap();
     assert_eq!(receive(&client, 7), "+PONG\r\n");
     let rate = NonZeroU32::new(100).unwrap();
-    assert!(took(Direction::Replies, Flow::Throttle(rate)) >= Duration::from_millis(70));
+    assert!(time_ping(Direction::Replies, Flow::Throttle(rate)) >= Duration::from_millis(70));
 }
 
 #[test]
 fn connections_can_be_refused_and_accepted_again() {
     let (_server, proxy) = start();
     let before = client(&proxy);
-    ping(&before);
+    assert_responds(&before);
     for _ in 0..3 {
         proxy.refuse();
         proxy.refuse();
         let refused = TcpStream::connect(("127.0.0.1", proxy.port())).unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
-        ping(&before);
+        assert_responds(&before);
         proxy.accept().unwrap();
-        ping(&client(&proxy));
+        assert_responds(&client(&proxy));
     }
 }
 
-/// The threads and sockets of this process cannot be counted, because other tests run at the same
-/// time.
+/// We can't just count the process's threads and sockets, because other tests run concurrently.
 #[test]
 fn dropping_a_proxy_closes_its_connections_and_its_port() {
     let (server, proxy) = start();
     let port = proxy.port();
     let clients: Vec<_> = (0..5).map(|_| client(&proxy)).collect();
-    clients.iter().for_each(ping);
+    clients.iter().for_each(assert_responds);
     proxy.set(Direction::Requests, Flow::Hold);
     clients.iter().for_each(|client| send(client, "PING"));
     drop(proxy);
     for client in &clients {
         assert_eq!(read_to_end(client), "");
     }
-    let gone = TcpStream::connect(("127.0.0.1", port)).unwrap_err();
-    assert_eq!(gone.kind(), ErrorKind::ConnectionRefused);
+    let error = TcpStream::connect(("127.0.0.1", port)).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
     while !server.connections().unwrap().is_empty() {}
     let sockets = fs::read_to_string("/proc/net/tcp").unwrap();
     let listening = format!("0100007F:{port:04X} 00000000:0000 0A");

@@ -1,4 +1,4 @@
-//! The servers of the module `server`.
+//! Verifies that `Server` configures, starts and cleans up real Redis processes.
 
 use std::{
     fs,
@@ -15,7 +15,7 @@ fn get(server: &Server) -> Option<String> {
 }
 
 #[test]
-fn a_password_is_part_of_the_url_but_not_of_debug_output() {
+fn password_appears_in_url_but_not_in_debug_output() {
     let server = Options::new().password("open sesame").start().unwrap();
     assert_eq!(get(&server), None);
     assert!(server.url().contains("open%20sesame"));
@@ -23,25 +23,25 @@ fn a_password_is_part_of_the_url_but_not_of_debug_output() {
 }
 
 #[test]
-fn a_panic_ends_the_servers_and_deletes_their_directories() {
+fn panic_kills_servers_and_removes_data_dir() {
     let mut paths: Option<(PathBuf, String, String)> = None;
     let result = panic::catch_unwind(panic::AssertUnwindSafe(|| {
         let server = Server::start().unwrap();
         let other = Options::new().tls().start().unwrap();
         let processes = [&server, &other].map(|server| format!("/proc/{}", server.pid()));
-        let [process, with_tls] = processes;
-        paths = Some((server.dir().to_owned(), process, with_tls));
-        server.stop();
+        let [process, tls_process] = processes;
+        paths = Some((server.dir().to_owned(), process, tls_process));
+        server.suspend();
         panic!("expected");
     }));
     assert!(result.is_err());
-    let (directory, process, with_tls) = paths.unwrap();
-    assert!(!directory.exists());
-    assert!(!PathBuf::from(process).exists() && !PathBuf::from(with_tls).exists());
+    let (dir, process, tls_process) = paths.unwrap();
+    assert!(!dir.exists());
+    assert!(!PathBuf::from(process).exists() && !PathBuf::from(tls_process).exists());
 }
 
 #[test]
-fn the_error_for_a_missing_program_describes_the_solution() {
+fn missing_binary_error_explains_how_to_install() {
     let error = Options::new().binary("no-such-server").start().unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -51,7 +51,7 @@ fn the_error_for_a_missing_program_describes_the_solution() {
 }
 
 #[test]
-fn a_server_with_tls_accepts_no_plain_connections() {
+fn tls_server_rejects_plaintext_connections() {
     let mut server = Options::new()
         .tls()
         .password("p")
@@ -71,17 +71,17 @@ fn a_server_with_tls_accepts_no_plain_connections() {
 
     let mut plain = TcpStream::connect(("127.0.0.1", server.port())).unwrap();
     plain.write_all(b"PING\r\n").unwrap();
-    let mut answer = Vec::new();
-    let _ = plain.read_to_end(&mut answer);
+    let mut reply = Vec::new();
+    let _ = plain.read_to_end(&mut reply);
     assert!(
-        !answer.starts_with(b"+PONG") && !answer.starts_with(b"-NOAUTH"),
-        "{answer:?}"
+        !reply.starts_with(b"+PONG") && !reply.starts_with(b"-NOAUTH"),
+        "{reply:?}"
     );
     assert!(Server::start().unwrap().certificate().is_none());
 }
 
 #[test]
-fn users_have_the_configured_permissions_also_after_a_restart() {
+fn acl_users_keep_their_permissions_after_restart() {
     let rules = ["~lock:*", "+set"];
     let mut server = Options::new().user("u", "p@ss", rules).start().unwrap();
     for _ in 0..2 {

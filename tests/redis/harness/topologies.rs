@@ -1,9 +1,9 @@
-//! The sentinels and clusters of the module `server`.
+//! Verifies edge cases in starting real `Sentinel` and `Cluster` deployments.
 
 use redlocks_tests::server::{Cluster, Options, Sentinel};
 
 #[test]
-fn a_deployment_needs_a_sentinel_and_a_cluster_needs_a_master() {
+fn zero_sentinels_or_cluster_masters_is_an_error() {
     for error in [
         Sentinel::start(1, 0).unwrap_err(),
         Cluster::with(0, &Options::new()).unwrap_err(),

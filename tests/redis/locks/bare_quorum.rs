@@ -1,4 +1,5 @@
-//! A lock that only two of three servers have granted.
+//! Verifies that a lock held on a bare quorum, two of three real Redis servers, survives a server
+//! failure.
 
 use std::time::Duration;
 
@@ -15,16 +16,16 @@ use super::{
     support::{LONG, wait_for_renewals, wait_until},
 };
 
-/// So long that the server dies well before the first renewal.
+/// Long enough that the server is killed well before the first renewal.
 const TTL: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn a_contested_lock_survives_the_death_of_any_one_of_three_servers() {
-    join_all([0, 1, 2].map(survives_the_death_of)).await;
+async fn bare_quorum_lock_survives_any_single_server_crash() {
+    join_all([0, 1, 2].map(assert_survives_crash)).await;
 }
 
-async fn survives_the_death_of(victim: usize) {
+async fn assert_survives_crash(victim: usize) {
     let mut servers = Servers::start(3).unwrap();
     let client = || {
         let builder = Libraries::RedisRs.builder(servers.urls());
@@ -33,7 +34,7 @@ async fn survives_the_death_of(victim: usize) {
     let holder = client();
     let other = client();
 
-    // The last server has the key of a rival, whose attempt fails and is then released.
+    // Simulate a rival whose failed attempt holds the last server until it is rolled back.
     let rival = ["SET", "r", "rival", "PX", "600000"];
     servers[2].cmd::<()>(&rival).unwrap();
     let guard = holder.lock("r").await.unwrap();
@@ -44,21 +45,27 @@ async fn survives_the_death_of(victim: usize) {
             .cmd::<bool>(&["EXISTS", "redlocks:queue:{r}"])
             .unwrap()
     };
-    wait_until("the other client waits", || servers.iter().all(has_waiter)).await;
+    wait_until("the other client is queued", || {
+        servers.iter().all(has_waiter)
+    })
+    .await;
     assert!(holder.flush(FLUSH_TIMEOUT).await);
     servers[2].cmd::<()>(&["DEL", "r"]).unwrap();
 
     second_after_grant.await;
     servers[victim].kill();
     wait_for_renewals(&guard, 2).await;
-    assert!(!waiter.is_finished(), "without server {victim}");
+    assert!(
+        !waiter.is_finished(),
+        "the waiter finished after server {victim} crashed"
+    );
     assert_eq!(guard.release().await.outcome(), ReleaseOutcome::Released);
     waiter.await.unwrap().unwrap().release().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn a_server_that_resumes_and_refuses_an_old_extension_does_not_end_the_lock() {
+async fn late_refusal_of_stale_extension_does_not_lose_lock() {
     let servers = Servers::start(3).unwrap();
     let builder = Libraries::RedisRs.builder(servers.urls());
     let builder = builder.ttl(10 * LONG).renewal(Renewal::off());
@@ -69,9 +76,9 @@ async fn a_server_that_resumes_and_refuses_an_old_extension_does_not_end_the_loc
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     servers[2].cmd::<()>(&["DEL", "r"]).unwrap();
 
-    // The key of the first server expires while it hangs.
+    // The key expires on the first server while that server is paused.
     servers[0].cmd::<()>(&["PEXPIRE", "r", "100"]).unwrap();
-    servers[0].stop();
+    servers[0].suspend();
     guard.extend(10 * LONG).await.unwrap_err();
     wait_until("the key is restored", || has_key(&servers[2])).await;
     guard.extend(10 * LONG).await.unwrap();

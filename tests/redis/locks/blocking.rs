@@ -1,4 +1,4 @@
-//! The blocking API on real servers.
+//! Verifies the blocking API against real Redis servers.
 
 use std::{
     collections::BTreeSet,
@@ -16,28 +16,28 @@ use redlocks_tests::server::Server;
 
 use super::{
     libraries::{Libraries, redis_node},
-    support::{LONG, MS, count_keys, five},
+    support::{LONG, MS, count_keys, five_servers},
 };
 
 #[test]
-fn a_lock_is_renewed_while_its_thread_sleeps_and_two_servers_hang() {
-    let servers = five();
+fn lock_renews_while_thread_sleeps_and_minority_is_unresponsive() {
+    let servers = five_servers();
     let redlock = connect(&servers);
     let lock = redlock.lock_options("r").renewal(Renewal::every(200 * MS));
     let guard = lock.timeout(LONG).acquire().unwrap();
-    servers[0].stop();
-    servers[1].stop();
+    servers[0].suspend();
+    servers[1].suspend();
     let start = Instant::now();
     for _ in 0..3 {
         let end = guard.lease().valid_until();
         while guard.lease().valid_until() == end {
             guard.check().unwrap();
-            assert!(start.elapsed() < LONG, "it is not renewed");
+            assert!(start.elapsed() < LONG, "the lock was not renewed");
             thread::sleep(50 * MS);
         }
     }
-    // The lock may be reported as held or as unavailable, because two of the three remaining
-    // servers may answer too late.
+    // The lock may be reported as either held or unavailable, because two of the three remaining
+    // servers may respond too late.
     assert!(!matches!(redlock.try_lock("r"), Ok(Some(_))));
     assert!(guard.release().unwrap().is_released());
     servers[0].resume();
@@ -47,27 +47,27 @@ fn a_lock_is_renewed_while_its_thread_sleeps_and_two_servers_hang() {
 }
 
 #[test]
-fn after_a_reset_by_another_process_the_other_resource_stays_locked() {
-    let servers = five();
+fn partial_reset_leaves_remaining_resource_locked() {
+    let servers = five_servers();
     let redlock = connect(&servers);
     let guard = lock_three_resources(&redlock);
     assert_eq!(redlock.inspect("a:2").unwrap().owner(), Some("host-1"));
     let listed: Vec<_> = redlock.list("a:").unwrap().map(Result::unwrap).collect();
     assert_eq!(listed.len(), 10);
     assert!(listed.iter().all(|one| one.token() == Some(guard.token())));
-    // Reset through a new redlock, as another process would.
+    // Reset through a separate client, as another process would.
     let other = connect(&servers);
-    // Connect to all servers first, or the reset waits for the connect timeout of the hanging one.
+    // Connect to every server first, or the reset would wait out the paused one's connect timeout.
     assert_eq!(other.list("b").unwrap().map(Result::unwrap).count(), 5);
-    reset_two_resources(&other, &servers);
+    assert_partial_reset(&other, &servers);
     assert!(!redlock.is_locked("a:1").unwrap() && redlock.is_locked("b").unwrap());
     drop(guard);
     assert!(redlock.flush(LONG).unwrap());
     assert!(!redlock.is_locked("b").unwrap());
 }
 
-/// A redlock that labels its nodes `0` to `4`. The node timeout is long enough for a busy machine,
-/// and short enough to wait for a hanging server.
+/// Builds a client with nodes labeled `0` to `4`. The node timeout is long enough for a loaded
+/// machine, but short enough to wait out when a server is paused.
 fn connect(servers: &[Server]) -> blocking::Redlock {
     let nodes = servers
         .iter()
@@ -77,7 +77,7 @@ fn connect(servers: &[Server]) -> blocking::Redlock {
     blocking::Redlock::new(builder).unwrap()
 }
 
-/// The TTL is so long that there is no renewal during the test.
+/// Locks three resources with a TTL long enough that they aren't renewed during the test.
 fn lock_three_resources(redlock: &blocking::Redlock) -> blocking::Guard {
     let lock = redlock
         .lock_all_options(["a:1", "a:2", "b"])
@@ -88,9 +88,10 @@ fn lock_three_resources(redlock: &blocking::Redlock) -> blocking::Guard {
     guard
 }
 
-/// Resets two of the three resources while the last server hangs.
-fn reset_two_resources(redlock: &blocking::Redlock, servers: &[Server]) {
-    servers[4].stop();
+/// Resets two of the three resources while the last server is paused, and asserts that only that
+/// server fails.
+fn assert_partial_reset(redlock: &blocking::Redlock, servers: &[Server]) {
+    servers[4].suspend();
     let results: Vec<_> = redlock.reset_all("a:").unwrap().collect();
     servers[4].resume();
     let mut removed = BTreeSet::new();
@@ -107,14 +108,14 @@ fn reset_two_resources(redlock: &blocking::Redlock, servers: &[Server]) {
         removed,
         ["a:1", "a:2"].into_iter().flat_map(on_each).collect()
     );
-    // There is one error, although both the listing and the removals fail.
+    // Both the listing and the deletions fail, but the node is only reported once.
     assert_eq!(failed, ["4"]);
 }
 
-/// The background thread uses the connection of the cache while the calling threads compute.
+/// The background thread drives the cache's connection while the calling threads compute.
 #[test]
-fn one_of_several_threads_computes_a_value() {
-    let servers = five();
+fn get_or_compute_runs_once_across_threads() {
+    let servers = five_servers();
     let redlock = blocking::Redlock::new(Libraries::RedisRs.builder(servers.urls())).unwrap();
     let cache = RedisCache::from_node(redis_node(&servers[0].url()));
     let computed = AtomicUsize::new(0);

@@ -1,4 +1,4 @@
-//! `get_or_compute` with many clients.
+//! Verifies `get_or_compute` with many clients against real Redis servers.
 
 use std::sync::{
     Arc,
@@ -11,12 +11,12 @@ use redlocks_tests::{FLUSH_TIMEOUT, server::Server};
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
-    support::{LONG, MS, count_keys, five},
+    support::{LONG, MS, count_keys, five_servers},
 };
 
 const CLIENTS: usize = 50;
 
-/// A client with its own connections, as in another process.
+/// A client with its own connections, standing in for a separate process.
 struct Client {
     redlock: Redlock,
     cache: Arc<dyn Cache>,
@@ -29,7 +29,7 @@ impl Client {
             .await
     }
 
-    /// If this client computes the value, `work` is part of the computation.
+    /// Returns the value, awaiting `work` during the computation if this client computes it.
     async fn get_while(&self, work: impl Future<Output = ()>) -> String {
         let request = self
             .redlock
@@ -55,19 +55,19 @@ fn clients(libraries: Libraries, servers: &[Server]) -> (Vec<Client>, Arc<Atomic
 }
 
 also_with_mixed_libraries!(
-    one_of_fifty_clients_computes_a_missing_value,
+    cache_miss_is_computed_once_across_fifty_clients,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn one_of_fifty_clients_computes_a_missing_value(libraries: Libraries) {
-    let servers = five();
+async fn cache_miss_is_computed_once_across_fifty_clients(libraries: Libraries) {
+    let servers = five_servers();
     let (clients, computed) = clients(libraries, &servers);
-    // Connect the clients one at a time. On a busy machine, connecting all at once takes longer
-    // than the node timeout.
+    // Connect the clients one at a time. On a loaded machine, connecting them concurrently takes
+    // longer than the node timeout.
     for client in &clients {
         client.redlock.check().await.unwrap();
     }
-    // Two tasks of each client.
+    // Run two tasks per client.
     let all = join_all(clients.iter().chain(&clients).map(Client::get)).await;
     assert!(all.iter().all(|found| found == "1"), "{all:?}");
     assert_eq!(computed.load(Ordering::Relaxed), 1);
@@ -75,25 +75,25 @@ async fn one_of_fifty_clients_computes_a_missing_value(libraries: Libraries) {
     for client in &clients {
         assert!(client.redlock.flush(FLUSH_TIMEOUT).await);
     }
-    // Only the value is left.
+    // Only the cached value remains.
     assert_eq!(count_keys(&servers), 1);
 }
 
-also_with_mixed_libraries!(the_value_is_returned_if_a_majority_of_the_servers_dies_meanwhile);
-async fn the_value_is_returned_if_a_majority_of_the_servers_dies_meanwhile(libraries: Libraries) {
-    let mut servers = five();
+also_with_mixed_libraries!(value_is_returned_despite_quorum_loss_during_compute);
+async fn value_is_returned_despite_quorum_loss_during_compute(libraries: Libraries) {
+    let mut servers = five_servers();
     let (clients, _) = clients(libraries, &servers);
     let outage = async { servers[1..4].iter_mut().for_each(Server::kill) };
     let found = clients[0].get_while(outage).await;
     assert_eq!(found, "1");
-    // A cached value needs no lock.
+    // A cache hit doesn't need the lock.
     assert_eq!(clients[1].get().await, "1");
 }
 
-also_with_mixed_libraries!(the_lock_of_a_computation_can_be_listed_and_reset);
+also_with_mixed_libraries!(compute_lock_can_be_listed_and_reset);
 /// Cached values are neither listed nor reset.
-async fn the_lock_of_a_computation_can_be_listed_and_reset(libraries: Libraries) {
-    let servers = five();
+async fn compute_lock_can_be_listed_and_reset(libraries: Libraries) {
+    let servers = five_servers();
     let (clients, _) = clients(libraries, &servers);
     let Client { redlock, cache, .. } = &clients[0];
     let other = redlock

@@ -1,4 +1,5 @@
-//! Fencing tokens of short locks while commands arrive late and twice.
+//! Verifies that fencing tokens stay unique and monotonic when short-lived locks' commands are
+//! delayed and duplicated, using real Redis servers behind proxies.
 
 use std::{
     env,
@@ -25,8 +26,7 @@ use redlocks_tests::{
 
 use super::{libraries::redis_node, support::MS};
 
-/// A node that sends each `Acquire` and `RaiseFence` a second time, a few milliseconds later and
-/// through another connection.
+/// A node that duplicates every `Acquire` and `RaiseFence` over a second, delayed connection.
 #[derive(Debug)]
 struct DuplicatingNode {
     node: RedisNode,
@@ -37,18 +37,18 @@ struct DuplicatingNode {
 
 #[derive(Debug, Default)]
 struct Counters {
-    /// Late acquires that created the key again after it had expired.
+    /// Delayed acquires that recreated an expired key.
     revived: AtomicU64,
-    /// `RaiseFence` requests that found a larger counter. If they confirmed the fence, two locks
-    /// could get the same one.
+    /// `RaiseFence` requests that found a higher counter. Treating these as confirmations could
+    /// give two holders the same fencing token.
     mismatched: AtomicU64,
 }
 
 impl Counters {
     fn raised(&self, to: Fence, raised: &Result<Reply, NodeError>) {
-        let more = matches!(raised, Ok(Reply { vote: Vote::Granted { counter: Some(counter), .. }, .. }) if *counter > to);
+        let is_higher = matches!(raised, Ok(Reply { vote: Vote::Granted { counter: Some(counter), .. }, .. }) if *counter > to);
         self.mismatched
-            .fetch_add(u64::from(more), Ordering::Relaxed);
+            .fetch_add(u64::from(is_higher), Ordering::Relaxed);
     }
 }
 
@@ -61,13 +61,13 @@ impl LockNode for DuplicatingNode {
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
         let late = self.late.clone();
         let counters = Arc::clone(&self.counters);
-        let again = request.clone();
+        let duplicate = request.clone();
         match request.operation {
             Operation::Acquire { .. } => {
                 let first = self.node.call(request).await;
                 let granted = first.as_ref().ok().cloned();
                 tokio::spawn(async move {
-                    let second = late.call(&again).await;
+                    let second = late.call(&duplicate).await;
                     let is_granted = matches!(
                         second,
                         Ok(Reply {
@@ -82,8 +82,8 @@ impl LockNode for DuplicatingNode {
                 first
             }
             Operation::RaiseFence(to) => {
-                tokio::spawn(async move { counters.raised(to, &late.call(&again).await) });
-                // Arrives after some of the duplicated acquires.
+                tokio::spawn(async move { counters.raised(to, &late.call(&duplicate).await) });
+                // Let some of the duplicate acquires arrive first.
                 tokio::time::sleep(self.unit).await;
                 let raised = self.node.call(request).await;
                 self.counters.raised(to, &raised);
@@ -160,26 +160,26 @@ async fn acquire_repeatedly(
         if rounds.is_multiple_of(2) {
             guard.release().await;
         } else {
-            // The key expires on each server at a different moment.
+            // Let the key expire, which happens at a different time on each server.
             drop(guard.into_lease());
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fences_are_unique_and_grow_although_commands_arrive_late_and_twice() {
-    // A busy machine is too slow for locks of a few milliseconds.
+async fn fencing_tokens_increase_despite_delayed_and_duplicated_commands() {
+    // A loaded machine can't keep up with TTLs of a few milliseconds, so scale up as needed.
     for unit in [1, 4, 16, 64, 256] {
-        if check_fences(unit * MS).await {
+        if assert_fences_increase(unit * MS).await {
             return;
         }
     }
-    panic!("there were too few locks, or no late command created a key");
+    panic!("too few grants, or no delayed command recreated a key");
 }
 
-/// Checks the fences with TTLs and delays of a few `unit`s. Returns whether there were enough locks
-/// and late commands.
-async fn check_fences(unit: Duration) -> bool {
+/// Asserts that fencing tokens strictly increase with TTLs and delays of a few `unit`s. Returns
+/// whether there were enough grants and delayed commands for the run to be meaningful.
+async fn assert_fences_increase(unit: Duration) -> bool {
     let seconds = env::var("FENCES_SECS").map_or(1, |seconds| seconds.parse().unwrap());
     let servers = Servers::start(3).unwrap();
     let proxies: Vec<_> = servers
@@ -222,7 +222,7 @@ async fn check_fences(unit: Duration) -> bool {
     }
     let grants = history.grants();
     println!(
-        "{grants} locks in at least {seconds} s, {} keys created again by late commands, {} larger \
+        "{grants} locks in at least {seconds} s, {} keys recreated by delayed commands, {} larger \
          counters found",
         revived(),
         counters.mismatched.load(Ordering::Relaxed),

@@ -1,4 +1,5 @@
-//! Checks the history of locks and updates while servers are stopped, killed and restarted.
+//! Verifies mutual exclusion by checking a recorded history of holds and updates while real Redis
+//! servers are paused, killed and restarted.
 
 use std::{
     sync::{
@@ -52,18 +53,16 @@ async fn increment_repeatedly(
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
 }
 
-// The clients need a short node timeout to get past stopped servers, and an overloaded machine can't
+// The clients need a short node timeout to get past paused servers, and an overloaded machine can't
 // meet it.
 also_with_mixed_libraries!(
     #[ignore = "slow"]
-    locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted,
+    mutual_exclusion_holds_across_server_pauses_and_restarts,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted(
-    libraries: Libraries,
-) {
-    // Without persistence, a restarted server would forget locks.
+async fn mutual_exclusion_holds_across_server_pauses_and_restarts(libraries: Libraries) {
+    // Without persistence, a restarted server would lose its locks.
     let mut servers = Servers::with(5, &Options::new().persistent()).unwrap();
     let history = History::new(Arc::new(TokioRuntime::new()));
     let counter = Arc::new(AtomicU64::new(0));
@@ -84,11 +83,11 @@ async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted
             ))
         })
         .collect();
-    // Two servers are down at a time, so there is always a majority. Each server is stopped once
+    // Only two servers are down at a time, so there is always a quorum. Each server is paused once
     // and killed once.
     for stopped in 0..5 {
         let killed = (stopped + 2) % 5;
-        servers[stopped].stop();
+        servers[stopped].suspend();
         servers[killed].kill();
         tokio::time::sleep(150 * MS).await;
         servers[stopped].resume();

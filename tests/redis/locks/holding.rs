@@ -1,4 +1,4 @@
-//! Long-held locks on real servers: renewal, loss, and the lock of a killed process.
+//! Verifies renewal, loss detection and expiry after a holder crash against real Redis servers.
 
 use std::{
     env, fs,
@@ -18,18 +18,18 @@ use redlocks_tests::{
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
-    support::{LONG, MS, count_keys, five, wait_for_renewals, wait_until},
+    support::{LONG, MS, count_keys, five_servers, wait_for_renewals, wait_until},
 };
 
 also_with_mixed_libraries!(
-    when_all_servers_hang_each_loss_is_reported_before_the_keys_expire,
+    quorum_loss_is_reported_before_keys_expire,
     flavor = "multi_thread",
     worker_threads = 2
 );
-/// The keys outlive the validity by a long grace period. The virtual-time tests check exactly when
-/// the loss is reported.
-async fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire(libraries: Libraries) {
-    let servers = five();
+/// A long grace period keeps the keys alive well after the locks become invalid. The virtual-time
+/// tests check exactly when the loss is reported.
+async fn quorum_loss_is_reported_before_keys_expire(libraries: Libraries) {
+    let servers = five_servers();
     let ttl = 6_000 * MS;
     let grace = LONG;
     let builder = libraries
@@ -44,16 +44,16 @@ async fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire(libr
         guards.push(redlock.lock(format!("r{number}")).await.unwrap());
     }
     join_all(guards.iter().map(|guard| wait_for_renewals(guard, 1))).await;
-    servers.iter().for_each(Server::stop);
+    servers.iter().for_each(Server::suspend);
     let stopped = Instant::now();
     let reasons = join_all(guards.iter().map(Guard::lost)).await;
     assert!(
         reasons.iter().all(|reason| *reason == LossReason::Expired),
         "{reasons:?}"
     );
-    // No server can have renewed a lock after it was stopped.
-    let took = stopped.elapsed();
-    assert!(took < ttl + grace / 2, "{took:?}");
+    // No renewal can have succeeded after the servers were paused.
+    let elapsed = stopped.elapsed();
+    assert!(elapsed < ttl + grace / 2, "{elapsed:?}");
     assert!(
         guards
             .iter()
@@ -73,11 +73,11 @@ async fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire(libr
 }
 
 also_with_mixed_libraries!(
-    a_lock_is_renewed_while_a_minority_hangs,
+    lock_renews_while_minority_is_unresponsive,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_lock_is_renewed_while_a_minority_hangs(libraries: Libraries) {
+async fn lock_renews_while_minority_is_unresponsive(libraries: Libraries) {
     let servers = Servers::start(3).unwrap();
     let redlock = libraries
         .builder(servers.urls())
@@ -85,7 +85,7 @@ async fn a_lock_is_renewed_while_a_minority_hangs(libraries: Libraries) {
         .build()
         .unwrap();
     let guard = redlock.lock("r").await.unwrap();
-    servers[1].stop();
+    servers[1].suspend();
     wait_for_renewals(&guard, 5).await;
     servers[1].resume();
     assert!(guard.release().await.is_released());
@@ -99,9 +99,9 @@ also_with_mixed_libraries!(
     flavor = "multi_thread",
     worker_threads = 2
 );
-/// `HOLD_LOCKS` sets the number of locks, `HOLD_SECS` the minimum duration.
+/// Set `HOLD_LOCKS` to change the number of locks and `HOLD_SECS` for a minimum duration.
 async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
-    let servers = five();
+    let servers = five_servers();
     let locks = env::var("HOLD_LOCKS").map_or(1_000, |locks| locks.parse().unwrap());
     let seconds = env::var("HOLD_SECS").map_or(0, |seconds| seconds.parse().unwrap());
     let redlock = libraries
@@ -110,15 +110,15 @@ async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
         .build()
         .unwrap();
     let warm = redlock.lock("warm").await.unwrap();
-    let memory = status("VmRSS");
+    let memory = proc_status("VmRSS");
     let mut guards = Vec::with_capacity(locks);
     for number in 0..locks {
         guards.push(redlock.lock(format!("r{number}")).await.unwrap());
     }
-    // The memory of the whole process, which may have decreased because of other tests.
-    let memory = status("VmRSS").saturating_sub(memory);
+    // RSS covers the whole process, so other tests may have caused it to shrink.
+    let memory = proc_status("VmRSS").saturating_sub(memory);
     let start = Instant::now();
-    let before = processor_time();
+    let before = cpu_time();
     let renewed = || servers[0].calls("evalsha").unwrap();
     let earlier = renewed();
     for _ in (0..).take_while(|round| *round < 2 || start.elapsed().as_secs() < seconds) {
@@ -131,8 +131,8 @@ async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
         }
     }
     let held = start.elapsed();
-    let used = processor_time() - before;
-    wait_until("the first server has the renewals", || {
+    let used = cpu_time() - before;
+    wait_until("the renewals reach the first server", || {
         renewed() - earlier >= locks as u64
     })
     .await;
@@ -140,7 +140,7 @@ async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
     let lost = guards.iter().filter(|guard| !guard.is_valid()).count();
     println!(
         "{locks} locks held for {held:?}: {lost} lost, {renewals} renewals on one server; \
-         {:.1} µs of processor a lock and second, {:.2} KiB a lock",
+         {:.1} µs of CPU per lock per second, {:.2} KiB per lock",
         used.as_secs_f64() * 1e6 / locks as f64 / held.as_secs_f64(),
         memory as f64 / locks as f64,
     );
@@ -152,27 +152,27 @@ async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
 }
 
 also_with_mixed_libraries!(
-    the_lock_of_a_killed_process_is_free_after_ttl_and_grace,
+    crashed_holders_lock_expires_after_ttl_and_grace,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace(libraries: Libraries) {
+async fn crashed_holders_lock_expires_after_ttl_and_grace(libraries: Libraries) {
     let ttl = 1_000 * MS;
     let grace = 500 * MS;
     if let Ok(urls) = env::var(HOLDER) {
-        // This is the holder, which the test will kill.
+        // This is the child process, which holds the lock until the parent kills it.
         let urls = urls.split(' ').map(ToOwned::to_owned);
         let builder = libraries.builder(urls).ttl(ttl).grace(grace);
         let redlock = builder.node_timeout(ttl / 2).build().unwrap();
         loop {
             let guard = redlock.lock("r").timeout(LONG).await.unwrap();
             println!("\n{HOLDER}");
-            // The lock is lost only if the machine paused.
+            // The lock is only lost if the machine stalls.
             guard.lost().await;
         }
     }
     let servers = Servers::start(3).unwrap();
-    // The thread of a test has the name of the test.
+    // The test harness names each thread after its test.
     let test = thread::current();
     let mut holder = Command::new(env::current_exe().unwrap())
         .args(["--include-ignored", "--nocapture", "--exact"])
@@ -184,23 +184,23 @@ async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace(libraries: Lib
     let mut lines = BufReader::new(holder.stdout.take().unwrap()).lines();
     assert!(
         lines.any(|line| line.unwrap() == HOLDER),
-        "the holder has exited"
+        "the holder exited before acquiring the lock"
     );
-    // For how long a majority still stores the key.
-    let kept = || {
-        let kept = |server: &Server| server.cmd::<i64>(&["PTTL", "r"]).unwrap().max(0);
-        let mut kept: Vec<_> = servers.iter().map(kept).collect();
-        kept.sort_unstable();
-        Duration::from_millis(kept[1].unsigned_abs())
+    // Returns how much longer the key will exist on a majority of servers.
+    let remaining_ttl = || {
+        let pttl = |server: &Server| server.cmd::<i64>(&["PTTL", "r"]).unwrap().max(0);
+        let mut ttls: Vec<_> = servers.iter().map(pttl).collect();
+        ttls.sort_unstable();
+        Duration::from_millis(ttls[1].unsigned_abs())
     };
-    let first_end = Instant::now() + ttl + grace + 10 * MS;
-    while Instant::now() + kept() < first_end {
+    let initial_expiry = Instant::now() + ttl + grace + 10 * MS;
+    while Instant::now() + remaining_ttl() < initial_expiry {
         tokio::time::sleep(10 * MS).await;
     }
     holder.kill().unwrap();
     holder.wait().unwrap();
     let killed = Instant::now();
-    let left = kept();
+    let left = remaining_ttl();
     assert!(left <= ttl + grace, "{left:?}");
     let redlock = libraries.builder(servers.urls()).build().unwrap();
     loop {
@@ -210,28 +210,28 @@ async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace(libraries: Lib
             Ok(Some(guard)) => break drop(guard.release().await),
             refused => assert!(!is_free, "{refused:?}"),
         }
-        // Wait for the clean-up, or keys from this attempt could block the next one.
+        // Wait for cleanup, or keys from this attempt could block the next one.
         assert!(redlock.flush(FLUSH_TIMEOUT).await);
     }
     let free = killed.elapsed();
     assert!(
         free + 10 * MS >= left,
-        "free after {free:?}, although servers kept it for {left:?}"
+        "acquired after {free:?}, but the keys had {left:?} left"
     );
 }
 
-/// A value from `/proc/self/status`, in KiB.
-fn status(name: &str) -> u64 {
+/// Reads a field from `/proc/self/status`, in KiB.
+fn proc_status(name: &str) -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with(name)).unwrap();
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-/// The processor time that this process has used, with a resolution of 10 ms.
-fn processor_time() -> Duration {
+/// Returns the CPU time used by this process, at 10 ms resolution.
+fn cpu_time() -> Duration {
     let stat = fs::read_to_string("/proc/self/stat").unwrap();
-    // The name in field 2 may contain spaces. After it, the state is field 3, and the times are
-    // fields 14 and 15.
+    // Skip past the process name in field 2, which may contain spaces. That leaves field 3 at index
+    // 0. User and system time are fields 14 and 15.
     let fields: Vec<_> = stat
         .rsplit(')')
         .next()

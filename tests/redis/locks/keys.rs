@@ -1,5 +1,5 @@
-//! The keys that `docs/redis-admin.md` lists as stable. If one changes, clients of different
-//! versions no longer exclude each other.
+//! Verifies the key names that `docs/redis-admin.md` documents as stable against real Redis
+//! servers. Changing one would break mutual exclusion between client versions.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -49,7 +49,7 @@ async fn locks_and_recipes_have_the_documented_keys() {
 }
 
 #[tokio::test]
-async fn a_writer_has_the_keys_of_32_readers() {
+async fn writer_holds_all_32_reader_keys() {
     let server = Server::start().unwrap();
     let prices = client(&server.url()).rw_lock("prices");
     let _writer = prices.write().await.unwrap();
@@ -62,11 +62,11 @@ async fn a_writer_has_the_keys_of_32_readers() {
 }
 
 #[tokio::test]
-async fn a_job_with_a_period_has_the_documented_key_and_label() {
+async fn periodic_job_uses_documented_key_and_label() {
     let server = Server::start().unwrap();
     let job = client(&server.url()).once_per_tick("report", HOUR);
-    let look = async |_| assert_eq!(server.keys().unwrap(), ["report"]);
-    job.run(look).await.unwrap().unwrap();
+    let assert_keys = async |_| assert_eq!(server.keys().unwrap(), ["report"]);
+    job.run(assert_keys).await.unwrap().unwrap();
 
     let keys = server.keys().unwrap();
     let value: String = server.cmd(&["GET", &keys[0]]).unwrap();
@@ -83,7 +83,7 @@ async fn a_job_with_a_period_has_the_documented_key_and_label() {
 }
 
 #[tokio::test]
-async fn no_name_or_tick_can_forge_the_key_of_a_recipe() {
+async fn names_and_ticks_cannot_forge_recipe_keys() {
     let server = Server::start().unwrap();
     let redlock = client(&server.url());
     let mark = "report#redlocks:done:tick:monday";
@@ -99,32 +99,32 @@ async fn no_name_or_tick_can_forge_the_key_of_a_recipe() {
 
 #[tokio::test]
 #[ignore = "cluster"]
-async fn permits_and_writers_spread_over_the_masters() {
+async fn permits_and_writers_spread_across_cluster_masters() {
     let cluster = Cluster::start().unwrap();
     let redlock = client(&format!("redis-cluster://127.0.0.1:{}", cluster[0].port()));
     let mut guards = Vec::new();
-    for end in ["plain", "{", "}"] {
+    for suffix in ["plain", "{", "}"] {
         for number in 0..60 {
-            let name = format!("{number}{end}");
+            let name = format!("{number}{suffix}");
             guards.push(redlock.semaphore(&name, 1).acquire().await.unwrap());
             guards.push(redlock.rw_lock(&name).write().await.unwrap());
         }
         for master in cluster.iter() {
             for part in ["permit:0", "reader:0"] {
-                let pattern = format!("[0-9]*{end}#redlocks:*{part}");
+                let pattern = format!("[0-9]*{suffix}#redlocks:*{part}");
                 let keys: Vec<String> = master.cmd(&["KEYS", &pattern]).unwrap();
                 assert!(keys.len() >= 10, "{pattern}: {keys:?}");
             }
         }
     }
 
-    // An empty tag disables ours. Only a writer needs its keys in one slot.
+    // An empty hash tag in the name disables ours. Only a writer needs its keys in one slot.
     let _permits = redlock.semaphore("{}", 2).acquire_many(2).await.unwrap();
     let error = redlock.rw_lock("{}").try_write().await.unwrap_err();
     assert!(error.to_string().contains("different slots"), "{error}");
 }
 
-/// A client that loses no lock if the machine is busy.
+/// Builds a client with a TTL and node timeout generous enough for a loaded machine.
 fn client(url: &str) -> Redlock {
     let builder = redlocks::builder(url).unwrap().ttl(10 * LONG);
     builder.node_timeout(NODE_TIMEOUT).build().unwrap()

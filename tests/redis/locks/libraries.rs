@@ -1,4 +1,4 @@
-//! The client libraries behind the nodes of a test: [`Libraries`].
+//! Provides [`Libraries`], which builds test clients on one Redis client library or a mix of them.
 
 use std::sync::Arc;
 
@@ -18,28 +18,28 @@ use redlocks_tests::server::Server;
 
 use super::support::{LONG, MS, NODE_TIMEOUT};
 
-/// The client libraries behind the nodes of a redlock.
+/// Selects the client libraries that a `Redlock`'s nodes use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Libraries {
-    /// redis-rs for all nodes.
+    /// The `redis` crate for every node.
     RedisRs,
-    /// A different client for each node: a pool, fred, redis-rs, and the last two with RESP3.
+    /// A different client per node: a pool, then `fred` and `redis` over both RESP2 and RESP3.
     Mixed,
 }
 
 impl Libraries {
-    /// A redlock on these servers.
+    /// Builds a `Redlock` with one node per server.
     pub(crate) fn redlock(self, servers: &[Server]) -> Redlock {
         self.open(servers.iter().map(Server::url))
     }
 
-    /// A redlock on the servers at these URLs.
+    /// Builds a `Redlock` with one node per URL.
     pub(super) fn open(self, urls: impl IntoIterator<Item = String>) -> Redlock {
         self.builder(urls).build().unwrap()
     }
 
-    /// A redlock whose node timeout is shorter than the servers' outages. On a busy machine,
-    /// individual attempts may fail.
+    /// Builds a `Redlock` whose node timeout is shorter than the injected outages. Individual
+    /// attempts may fail on a loaded machine.
     pub(super) fn with_short_timeout(self, servers: &[Server]) -> Redlock {
         self.builder(servers.iter().map(Server::url))
             .node_timeout(500 * MS)
@@ -47,10 +47,10 @@ impl Libraries {
             .unwrap()
     }
 
-    /// A builder for a redlock on the servers at these URLs.
+    /// Returns a builder with one node per URL.
     ///
-    /// The TTL is longer than any hang in these tests. Otherwise, a server could execute requests
-    /// after the client has given up on them, and keep their keys.
+    /// The TTL outlasts every server pause in these tests. Otherwise, a server could execute
+    /// requests that the client had already given up on, leaving keys behind.
     pub(super) fn builder(self, urls: impl IntoIterator<Item = String>) -> RedlockBuilder {
         Redlock::builder()
             .nodes(self.nodes(urls))
@@ -58,13 +58,13 @@ impl Libraries {
             .node_timeout(NODE_TIMEOUT)
     }
 
-    /// A node for each of these URLs.
+    /// Opens one node per URL.
     pub(super) fn nodes(self, urls: impl IntoIterator<Item = String>) -> Vec<Arc<dyn LockNode>> {
         let urls = urls.into_iter().enumerate();
         urls.map(|(index, url)| self.node(index, &url)).collect()
     }
 
-    /// A cache on this server. If the libraries are mixed, the index selects one.
+    /// Opens a cache at `url`. With mixed libraries, `index` selects the library.
     pub(super) fn cache(self, index: usize, url: &str) -> Arc<dyn Cache> {
         match (self, index % 2) {
             (Self::Mixed, 0) => Arc::new(FredCache::from_node(fred_node(url))),
@@ -126,7 +126,7 @@ pub(super) fn pool_node(url: &str) -> RedisNode {
     with_long_timeouts(RedisNode::new(pool).unwrap())
 }
 
-/// Sets timeouts that are long enough for a busy machine.
+/// Sets timeouts generous enough for a loaded machine.
 fn with_long_timeouts<C: Connection>(node: Node<C>) -> Node<C> {
     node.connect_timeout(NODE_TIMEOUT)
         .response_timeout(NODE_TIMEOUT)

@@ -1,4 +1,5 @@
-//! Misconfigured servers: a wait ends immediately, unless the other servers are a majority.
+//! Verifies against real servers that misconfiguration makes `lock` fail immediately, unless the
+//! remaining servers form a quorum.
 
 use std::{
     io::{Read, Write},
@@ -18,8 +19,8 @@ use super::{
     support::{LONG, NODE_TIMEOUT},
 };
 
-/// A redlock that effectively never retries, because its retry pause is endless.
-fn lock_once(node: impl LockNode) -> Redlock {
+/// Builds a `Redlock` whose retry delay is so long that it never retries.
+fn without_retries(node: impl LockNode) -> Redlock {
     let retry = Retry::fixed(Duration::MAX);
     Redlock::builder()
         .node(node)
@@ -32,9 +33,9 @@ fn lock_once(node: impl LockNode) -> Redlock {
 
 async fn assert_fails_immediately(url: &str, message: &str) {
     for redlock in [
-        lock_once(redis_node(url)),
-        lock_once(pool_node(url)),
-        lock_once(fred_node(url)),
+        without_retries(redis_node(url)),
+        without_retries(pool_node(url)),
+        without_retries(fred_node(url)),
     ] {
         let error = redlock.lock("job").await.unwrap_err();
         let node = error.report().unwrap().nodes()[0].error().unwrap().clone();
@@ -48,14 +49,14 @@ async fn assert_fails_immediately(url: &str, message: &str) {
 }
 
 #[tokio::test]
-async fn a_wrong_password_ends_a_wait_immediately() {
+async fn auth_failure_is_not_retried() {
     let server = Options::new().password("s3same").start().unwrap();
     let url = format!("redis://:secret@127.0.0.1:{}", server.port());
     assert_fails_immediately(&url, "cannot be used").await;
 }
 
 #[tokio::test]
-async fn a_port_with_another_protocol_is_reported() {
+async fn non_redis_service_is_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("redis://{}", listener.local_addr().unwrap());
     thread::spawn(move || {
@@ -63,8 +64,8 @@ async fn a_port_with_another_protocol_is_reported() {
             let mut client = client.unwrap();
             let _ = client.read(&mut [0; 1024]);
             let _ = client.write_all(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n");
-            // Closing with unread requests would reset the connection, perhaps before the answer is
-            // read.
+            // Closing the socket with unread data would reset the connection, possibly before the
+            // client has read the response.
             let _ = client.shutdown(Shutdown::Write);
             thread::spawn(move || client.read_to_end(&mut Vec::new()));
         }
@@ -73,12 +74,12 @@ async fn a_port_with_another_protocol_is_reported() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_not_a_lock_ends_a_wait_immediately() {
+async fn wrong_key_type_is_not_retried() {
     let servers = Servers::start(1).unwrap();
     servers[0]
         .cmd::<u64>(&["LPUSH", "job", "not a lock"])
         .unwrap();
-    let redlock = lock_once(redis_node(&servers[0].url()));
+    let redlock = without_retries(redis_node(&servers[0].url()));
     let error = redlock.lock("job").await.unwrap_err();
     assert_eq!(
         error.report().unwrap().nodes()[0].error().unwrap().kind(),
@@ -93,7 +94,7 @@ async fn a_key_that_is_not_a_lock_ends_a_wait_immediately() {
 }
 
 #[tokio::test]
-async fn one_misconfigured_server_of_three_ends_no_wait() {
+async fn misconfigured_minority_does_not_abort_wait() {
     let right = Servers::start(2).unwrap();
     let wrong = Options::new().password("s3same").start().unwrap();
     let mut urls = right.urls();

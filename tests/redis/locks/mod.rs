@@ -1,4 +1,4 @@
-//! Locks and recipes on real servers, which the tests start and stop.
+//! Verifies locks and recipes end to end against real Redis servers, both healthy and failing.
 
 mod bare_quorum;
 mod blocking;

@@ -1,4 +1,4 @@
-//! Many tasks that lock overlapping groups of resources on real servers.
+//! Verifies multi-resource locks against real Redis servers, under contention and in quarantine.
 
 use std::{
     collections::BTreeMap,
@@ -16,14 +16,14 @@ use tokio::task::JoinSet;
 
 use super::{libraries::Libraries, support::count_keys};
 
-/// One counter for each resource. The tasks increment them without atomic operations.
+/// One counter per resource. Increments are a separate load and store, so they rely on the lock.
 type Counters = [AtomicU64; NAMES.len()];
 
-/// The result of a task.
+/// Statistics collected by one task.
 struct TaskResult {
     resources: &'static [usize],
     acquired: u64,
-    longest_wait: Duration,
+    max_wait: Duration,
 }
 
 async fn work(
@@ -36,9 +36,9 @@ async fn work(
     let mut result = TaskResult {
         resources,
         acquired: 0,
-        longest_wait: Duration::ZERO,
+        max_wait: Duration::ZERO,
     };
-    // Pseudo-random numbers choose the order of the resources.
+    // Vary the order of the resources pseudorandomly.
     let mut random = task as u64;
     while !done.load(Ordering::Relaxed) || result.acquired == 0 {
         random = random
@@ -54,7 +54,7 @@ async fn work(
             Ok(guard) => guard,
             Err(error) => panic!("task {task}: {error}"),
         };
-        result.longest_wait = result.longest_wait.max(start.elapsed());
+        result.max_wait = result.max_wait.max(start.elapsed());
         let read: Vec<_> = resources
             .iter()
             .map(|index| counters[*index].load(Ordering::SeqCst))
@@ -65,19 +65,18 @@ async fn work(
         }
         assert!(guard.is_valid(), "the lock expired during the test");
         result.acquired += 1;
-        // On a busy machine, the release may time out. The end of the test checks that there are no
-        // keys.
+        // The release may time out on a loaded machine. The test checks for leaked keys at the end.
         guard.release().await;
     }
     result
 }
 
-/// `SETS_SECS` sets the duration.
+/// Set `SETS_SECS` to change the duration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn overlapping_groups_of_resources_exclude_each_other_without_deadlocks() {
+async fn overlapping_sets_keep_mutual_exclusion_without_deadlock() {
     let seconds = env::var("SETS_SECS").map_or(1, |seconds| seconds.parse().unwrap());
     let servers = Servers::start(3).unwrap();
-    // Two clients. Tasks of the same client also share a queue.
+    // Use two clients, since tasks on the same client also share a local queue.
     let redlocks = [
         Libraries::RedisRs.redlock(&servers),
         Libraries::RedisRs.redlock(&servers),
@@ -102,22 +101,22 @@ async fn overlapping_groups_of_resources_exclude_each_other_without_deadlocks() 
         let TaskResult {
             resources,
             acquired,
-            longest_wait,
+            max_wait,
         } = result.unwrap();
         resources
             .iter()
             .for_each(|index| expected[*index] += acquired);
         let row = table.entry(resources).or_default();
-        *row = (row.0 + acquired, row.1.max(longest_wait));
+        *row = (row.0 + acquired, row.1.max(max_wait));
     }
-    for (resources, (acquired, longest_wait)) in &table {
+    for (resources, (acquired, max_wait)) in &table {
         let names: Vec<_> = resources.iter().map(|index| NAMES[*index]).collect();
-        println!("{names:?}: {acquired} acquired, longest wait {longest_wait:?}");
+        println!("{names:?}: {acquired} acquired, longest wait {max_wait:?}");
     }
     for redlock in &redlocks {
         assert!(redlock.flush(FLUSH_TIMEOUT).await);
     }
-    assert_eq!(count_keys(&servers), 0, "keys are left");
+    assert_eq!(count_keys(&servers), 0, "keys were leaked");
     let counted: Vec<_> = counters
         .iter()
         .map(|count| count.load(Ordering::SeqCst))
@@ -126,7 +125,7 @@ async fn overlapping_groups_of_resources_exclude_each_other_without_deadlocks() 
 }
 
 #[tokio::test]
-async fn a_write_lock_is_granted_only_after_the_quarantine() {
+async fn write_lock_is_granted_only_after_quarantine() {
     let servers = Servers::start(1).unwrap();
     let client = || {
         let max_ttl = Ttl::new(10 * TIMEOUT).unwrap();
@@ -143,7 +142,7 @@ async fn a_write_lock_is_granted_only_after_the_quarantine() {
     assert!(error.contains("quarantine"), "{error}");
     assert_eq!(servers[0].keys().unwrap(), ["redlocks:epoch"]);
 
-    // The server was first seen long ago.
+    // Backdate the server's epoch so that its quarantine has elapsed.
     let epoch: String = servers[0].cmd(&["GET", "redlocks:epoch"]).unwrap();
     let (run_id, _) = epoch.split_once(' ').unwrap();
     servers[0]
@@ -157,7 +156,7 @@ async fn a_write_lock_is_granted_only_after_the_quarantine() {
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// Two overlapping groups, and each resource alone.
+/// Two overlapping groups, plus each resource on its own.
 const GROUPS: [&[usize]; 5] = [&[0, 1], &[1, 2], &[0], &[1], &[2]];
 
 const TASKS: usize = 16;

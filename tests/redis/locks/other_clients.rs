@@ -1,4 +1,5 @@
-//! Compatibility with clients that follow the Redis documentation.
+//! Verifies interoperability with clients that follow the locking pattern in the Redis
+//! documentation, against real Redis servers.
 
 use redlocks::{
     Lease, ReleaseOutcome,
@@ -8,23 +9,23 @@ use redlocks_tests::{FLUSH_TIMEOUT, server::Server};
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
-    support::{MS, count_keys, five},
+    support::{MS, count_keys, five_servers},
 };
 
-/// The release script of the Redis documentation.
+/// The release script from the Redis documentation.
 const DELETE_IF_EQUAL: &str = "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
 
 fn text(token: &Token) -> &str {
     str::from_utf8(token.as_bytes()).unwrap()
 }
 
-also_with_mixed_libraries!(the_key_is_the_resource_and_the_value_is_the_token);
-async fn the_key_is_the_resource_and_the_value_is_the_token(libraries: Libraries) {
-    let servers = five();
+also_with_mixed_libraries!(key_is_resource_name_and_value_is_token);
+async fn key_is_resource_name_and_value_is_token(libraries: Libraries) {
+    let servers = five_servers();
     let resource = "orders:{42} *?[x] ключ";
     let redlock = libraries.redlock(&servers);
     let guard = redlock.lock(resource).await.unwrap();
-    // Waits for the remaining nodes.
+    // Wait for the remaining nodes.
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     for server in &*servers {
         assert_eq!(
@@ -42,7 +43,7 @@ async fn the_key_is_the_resource_and_the_value_is_the_token(libraries: Libraries
 
 also_with_mixed_libraries!(other_clients_respect_our_locks_and_can_release_them);
 async fn other_clients_respect_our_locks_and_can_release_them(libraries: Libraries) {
-    let servers = five();
+    let servers = five_servers();
     let redlock = libraries.redlock(&servers);
     let guard = redlock.lock("r").await.unwrap();
     let acquire = |server: &Server| -> Option<String> {
@@ -50,7 +51,7 @@ async fn other_clients_respect_our_locks_and_can_release_them(libraries: Librari
             .cmd(&["SET", "r", "other", "NX", "PX", "600000"])
             .unwrap()
     };
-    // Otherwise, a late request could create a key after the other client has deleted them.
+    // Flush so that a late request can't recreate a key after the other client deletes it.
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert!(servers.iter().all(|server| acquire(server).is_none()));
     let lease = guard.into_lease();
@@ -69,9 +70,9 @@ async fn other_clients_respect_our_locks_and_can_release_them(libraries: Librari
     );
 }
 
-also_with_mixed_libraries!(locks_of_other_clients_are_respected_and_can_be_released);
-async fn locks_of_other_clients_are_respected_and_can_be_released(libraries: Libraries) {
-    let servers = five();
+also_with_mixed_libraries!(foreign_locks_are_respected_and_can_be_released);
+async fn foreign_locks_are_respected_and_can_be_released(libraries: Libraries) {
+    let servers = five_servers();
     let redlock = libraries.redlock(&servers);
     for server in &*servers {
         server
@@ -94,9 +95,9 @@ async fn locks_of_other_clients_are_respected_and_can_be_released(libraries: Lib
     assert_eq!(count_keys(&servers), 0);
 }
 
-also_with_mixed_libraries!(a_key_of_another_type_is_not_changed_and_is_an_error);
-async fn a_key_of_another_type_is_not_changed_and_is_an_error(libraries: Libraries) {
-    let servers = five();
+also_with_mixed_libraries!(key_of_wrong_type_is_reported_and_left_intact);
+async fn key_of_wrong_type_is_reported_and_left_intact(libraries: Libraries) {
+    let servers = five_servers();
     let redlock = libraries.redlock(&servers);
     for server in &*servers {
         server.cmd::<u64>(&["HSET", "r", "field", "value"]).unwrap();

@@ -1,4 +1,4 @@
-//! Servers that hang, die and come back.
+//! Verifies quorum loss, recovery and cleanup while real Redis servers hang, crash and restart.
 
 use std::time::{Duration, Instant};
 
@@ -8,12 +8,12 @@ use redlocks_tests::{FLUSH_TIMEOUT, server::Server};
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
-    support::{LONG, MS, NODE_TIMEOUT, count_keys, five},
+    support::{LONG, MS, NODE_TIMEOUT, count_keys, five_servers},
 };
 
-also_with_mixed_libraries!(two_of_five_servers_may_die_and_three_are_reported_in_the_error);
-async fn two_of_five_servers_may_die_and_three_are_reported_in_the_error(libraries: Libraries) {
-    let mut servers = five();
+also_with_mixed_libraries!(minority_crash_is_tolerated_and_quorum_loss_is_reported);
+async fn minority_crash_is_tolerated_and_quorum_loss_is_reported(libraries: Libraries) {
+    let mut servers = five_servers();
     let redlock = libraries.redlock(&servers);
     redlock.lock("r").await.unwrap().release().await;
     servers[1].kill();
@@ -23,12 +23,12 @@ async fn two_of_five_servers_may_die_and_three_are_reported_in_the_error(librari
     assert_eq!(guard.release().await.outcome(), ReleaseOutcome::Released);
 
     servers[4].kill();
-    // In the first attempt, the connection ends. Later, new connections are refused.
+    // The first attempt sees a closed connection. Only later ones see "connection refused".
     let refused = |error: &Error| error.to_string().matches("refused").count() == 3;
     let deadline = Instant::now() + LONG;
     let mut attempts = 0;
-    let (error, took) = loop {
-        // A new name each time, because the keys of the last attempt are deleted in the background.
+    let (error, elapsed) = loop {
+        // Use a fresh name, because the previous attempt's keys are deleted in the background.
         attempts += 1;
         let start = Instant::now();
         let error = redlock
@@ -43,8 +43,8 @@ async fn two_of_five_servers_may_die_and_three_are_reported_in_the_error(librari
         tokio::time::sleep(10 * MS).await;
     };
     assert!(
-        took < NODE_TIMEOUT,
-        "refused connections must not cause a delay: {took:?}"
+        elapsed < NODE_TIMEOUT,
+        "refused connections must not cause a delay: {elapsed:?}"
     );
     let report = error.report().unwrap();
     for (node, server) in report.nodes().iter().zip(&*servers) {
@@ -66,27 +66,27 @@ async fn two_of_five_servers_may_die_and_three_are_reported_in_the_error(librari
 }
 
 also_with_mixed_libraries!(
-    three_hanging_servers_are_reported_after_the_node_timeout,
+    no_quorum_is_reported_after_node_timeout,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn three_hanging_servers_are_reported_after_the_node_timeout(libraries: Libraries) {
-    let servers = five();
+async fn no_quorum_is_reported_after_node_timeout(libraries: Libraries) {
+    let servers = five_servers();
     let builder = libraries.builder(servers.iter().map(Server::url));
     let redlock = builder.node_timeout(900 * MS).build().unwrap();
     redlock.lock("r").await.unwrap().release().await;
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     for hung in [0, 2, 4] {
-        servers[hung].stop();
+        servers[hung].suspend();
     }
     let start = Instant::now();
     let error = redlock.lock("r").try_acquire().await.unwrap_err();
-    let took = start.elapsed();
+    let elapsed = start.elapsed();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
-    let silent = error.to_string().matches("timed out after 900 ms").count();
-    assert_eq!(silent, 3, "{error}");
+    let timed_out = error.to_string().matches("timed out after 900 ms").count();
+    assert_eq!(timed_out, 3, "{error}");
     // The connections have a much longer timeout, which the attempt must not wait for.
-    assert!(took < NODE_TIMEOUT / 2, "{took:?}");
+    assert!(elapsed < NODE_TIMEOUT / 2, "{elapsed:?}");
     for hung in [0, 2, 4] {
         servers[hung].resume();
     }
@@ -94,9 +94,9 @@ async fn three_hanging_servers_are_reported_after_the_node_timeout(libraries: Li
     assert_eq!(count_keys(&servers), 0);
 }
 
-also_with_mixed_libraries!(servers_that_have_become_replicas_do_not_vote);
-async fn servers_that_have_become_replicas_do_not_vote(libraries: Libraries) {
-    let servers = five();
+also_with_mixed_libraries!(servers_demoted_to_replicas_do_not_vote);
+async fn servers_demoted_to_replicas_do_not_vote(libraries: Libraries) {
+    let servers = five_servers();
     let redlock = libraries.redlock(&servers);
     for replica in [0, 2, 3] {
         servers[replica]
@@ -129,9 +129,9 @@ async fn servers_that_have_become_replicas_do_not_vote(libraries: Libraries) {
     assert_eq!(count_keys(&servers), 0);
 }
 
-also_with_mixed_libraries!(servers_that_were_down_at_the_start_are_used_later);
-async fn servers_that_were_down_at_the_start_are_used_later(libraries: Libraries) {
-    let mut servers = five();
+also_with_mixed_libraries!(servers_down_at_startup_are_used_once_they_recover);
+async fn servers_down_at_startup_are_used_once_they_recover(libraries: Libraries) {
+    let mut servers = five_servers();
     for down in [0, 1, 2] {
         servers[down].kill();
     }
@@ -151,7 +151,7 @@ also_with_mixed_libraries!(
     worker_threads = 2
 );
 async fn cancelled_attempts_leave_no_key(libraries: Libraries) {
-    let servers = five();
+    let servers = five_servers();
     let redlock = libraries.redlock(&servers);
     redlock.lock("warm").await.unwrap().release().await;
     for round in 0..400_u32 {
@@ -161,12 +161,12 @@ async fn cancelled_attempts_leave_no_key(libraries: Libraries) {
             guard.extend(LONG).await.unwrap();
             guard.release().await;
         };
-        // The time of the cancellation varies from before the first byte to after the last.
+        // Sweep the cancellation point from before the first byte to after the last.
         tokio::select! {
             () = attempt => {}
             () = tokio::time::sleep(Duration::from_micros(u64::from(round) * 5)) => {}
         }
-        // This one is polled exactly once.
+        // Also cancel an attempt after exactly one poll.
         let once = redlock.lock(format!("once{round}"));
         drop(once.clone().into_future().now_or_never());
     }
@@ -174,8 +174,8 @@ async fn cancelled_attempts_leave_no_key(libraries: Libraries) {
     assert_eq!(count_keys(&servers), 0);
 }
 
-also_with_mixed_libraries!(a_server_with_two_addresses_is_rejected);
-async fn a_server_with_two_addresses_is_rejected(libraries: Libraries) {
+also_with_mixed_libraries!(same_server_under_two_addresses_is_rejected);
+async fn same_server_under_two_addresses_is_rejected(libraries: Libraries) {
     let server = Server::start().unwrap();
     let other = Server::start().unwrap();
     let urls = [
@@ -184,7 +184,7 @@ async fn a_server_with_two_addresses_is_rejected(libraries: Libraries) {
         other.url(),
     ];
     let redlock = libraries.open(urls);
-    // The error appears when both nodes are connected.
+    // The duplicate is only detected once both nodes have connected.
     let error = loop {
         match redlock.lock("r").try_acquire().await {
             Err(Error::Config(error)) => break error,

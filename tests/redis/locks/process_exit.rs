@@ -1,4 +1,4 @@
-//! Programs that exit while they hold a lock.
+//! Verifies what happens when a process exits while holding a lock on real Redis servers.
 
 use std::{
     io::Read,
@@ -10,7 +10,7 @@ use redlocks_tests::server::Servers;
 
 use super::support::count_keys;
 
-/// Runs a program that exits while it holds a lock.
+/// Runs a child process that acquires a lock and exits in the way that `how` selects.
 fn hold_and_exit(how: &str, servers: &Servers) -> Output {
     let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
     let output = program.arg(how).args(servers.urls()).output().unwrap();
@@ -18,9 +18,10 @@ fn hold_and_exit(how: &str, servers: &Servers) -> Output {
     output
 }
 
-/// Checks that the program releases the lock on a majority.
+/// Asserts that the exiting process releases its lock on a majority of servers.
 ///
-/// The other servers get only 100 ms, which `tests/api/lock/runtimes.rs` checks in virtual time.
+/// The remaining servers only get 100 ms, which `tests/api/lock/runtimes.rs` checks in virtual
+/// time.
 fn assert_released(how: &str, servers: &Servers) {
     servers
         .iter()
@@ -33,10 +34,11 @@ fn assert_released(how: &str, servers: &Servers) {
     );
 }
 
-/// An exiting program waits at most a second for the release, which a busy machine can exceed.
+/// An exiting process waits at most one second for the release, which may not be enough on a loaded
+/// machine.
 #[test]
 #[ignore = "slow"]
-fn a_lock_is_released_when_main_returns() {
+fn lock_is_released_when_main_returns() {
     for count in [1, 3] {
         let servers = Servers::start(count).unwrap();
         for how in [
@@ -55,7 +57,7 @@ fn a_lock_is_released_when_main_returns() {
 
 #[test]
 #[ignore = "slow"]
-fn exhaustive_two_hundred_programs_in_a_row_find_the_lock_free() {
+fn exhaustive_lock_is_released_on_two_hundred_consecutive_exits() {
     for count in [1, 3] {
         let servers = Servers::start(count).unwrap();
         for how in ["return", "panic", "fred"] {
@@ -66,9 +68,9 @@ fn exhaustive_two_hundred_programs_in_a_row_find_the_lock_free() {
     }
 }
 
-/// The connection ends with the program's runtime, so the lock may stay until it expires.
+/// The connection closes with the application's runtime, so the lock may remain until it expires.
 #[test]
-fn a_program_with_a_borrowed_connection_exits_promptly() {
+fn process_with_borrowed_connection_exits_promptly() {
     let servers = Servers::start(1).unwrap();
     let start = Instant::now();
     let output = hold_and_exit("borrowed-redis", &servers);
@@ -76,13 +78,13 @@ fn a_program_with_a_borrowed_connection_exits_promptly() {
         output.status.success() && output.stderr.is_empty(),
         "{output:?}"
     );
-    // The program waits at most a second for the release. The TTL is ten seconds.
+    // The process waits at most one second for the release, well short of the ten-second TTL.
     let elapsed = start.elapsed();
     assert!(elapsed < Duration::from_secs(6), "{elapsed:?}");
 }
 
 #[test]
-fn a_program_whose_borrowed_connection_is_reconnecting_exits_without_a_panic() {
+fn exit_during_borrowed_connection_reconnect_does_not_panic() {
     let mut servers = Servers::start(1).unwrap();
     let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"))
         .arg("reconnecting")
@@ -108,7 +110,7 @@ fn a_program_whose_borrowed_connection_is_reconnecting_exits_without_a_panic() {
 
 /// `process::exit` runs no destructors.
 #[test]
-fn process_exit_leaves_the_lock_until_its_ttl_has_passed() {
+fn process_exit_leaves_lock_to_expire() {
     let servers = Servers::start(1).unwrap();
     assert!(hold_and_exit("exit", &servers).status.success());
     assert_eq!(count_keys(&servers), 1);
@@ -116,12 +118,12 @@ fn process_exit_leaves_the_lock_until_its_ttl_has_passed() {
     assert!((1..=10_000).contains(&left), "{left}");
 }
 
-/// Depends on the same one-second limit as [`a_lock_is_released_when_main_returns`].
+/// Depends on the same one-second limit as [`lock_is_released_when_main_returns`].
 #[test]
 #[ignore = "slow"]
-fn a_hanging_server_does_not_prevent_the_release_on_the_others() {
+fn unresponsive_server_does_not_block_release_on_exit() {
     let servers = Servers::start(3).unwrap();
-    servers[2].stop();
+    servers[2].suspend();
     for _ in 0..3 {
         assert!(hold_and_exit("return", &servers).status.success());
         assert_eq!(count_keys(&servers[..2]), 0);

@@ -1,4 +1,4 @@
-//! The order of waiting processes on real servers.
+//! Verifies that waiting processes are served fairly, against real Redis servers.
 
 use redlocks::{
     Redlock,
@@ -18,7 +18,7 @@ use super::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn processes_get_the_lock_in_the_order_in_which_they_joined() {
+async fn processes_acquire_in_fifo_order() {
     let servers = Servers::start(3).unwrap();
     let holder = Libraries::RedisRs.redlock(&servers);
     let guard = holder.lock("r").fenced().await.unwrap();
@@ -71,7 +71,7 @@ async fn processes_get_the_lock_in_the_order_in_which_they_joined() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_that_polls_is_served_while_others_take_turns() {
+async fn polling_waiter_is_not_starved_by_queued_waiters() {
     let servers = Servers::start(1).unwrap();
     let client = redis::Client::open(servers[0].url()).unwrap();
     let manager = redis::aio::ConnectionManager::new(client).await.unwrap();

@@ -1,6 +1,7 @@
-//! Semaphores, scheduled jobs and leader election, while servers and hosts fail.
+//! Verifies semaphores, scheduled jobs and leader election against real Redis servers while servers
+//! and client processes fail.
 //!
-//! Times depend on the machine, so they are only printed.
+//! Timings depend on the machine, so they are printed but not asserted.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,14 +25,14 @@ use redlocks_tests::{
 
 use super::{
     libraries::Libraries,
-    soak::disturb,
-    support::{LONG, MS, count_keys, five},
+    soak::inject_failures,
+    support::{LONG, MS, count_keys, five_servers},
 };
 
-/// A time in which a host had a permit or was the leader, by its own records.
+/// An interval during which a host reported holding a permit or being the leader.
 struct Hold {
     host: usize,
-    /// The number of the task, or the fencing token of the leader.
+    /// The task's index, or the leader's fencing token.
     id: u64,
     from: Duration,
     to: Duration,
@@ -53,13 +54,13 @@ impl Hold {
     }
 }
 
-/// The clock of the hosts.
+/// Returns the wall-clock time, which all hosts share.
 fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap()
 }
 
-/// Divides the time from `start` to `end` into periods, and returns the number of holders and the
-/// length of each.
+/// Splits `start..end` wherever a hold begins or ends, and returns each period's holder count and
+/// duration.
 fn periods<'a>(
     holds: impl IntoIterator<Item = &'a Hold>,
     start: Duration,
@@ -69,7 +70,7 @@ fn periods<'a>(
         .into_iter()
         .flat_map(|hold| [(hold.from, 1), (hold.to, -1)]);
     let mut changes: Vec<_> = changes.chain([(end, 0)]).collect();
-    // If one hold ends at the moment when another begins, the end is counted first.
+    // On a tie, the end of one hold sorts before the start of the next.
     changes.sort_unstable();
     let mut periods = Vec::new();
     let mut holders = 0;
@@ -98,26 +99,33 @@ fn overlapping_holds_are_counted() {
     );
 }
 
-/// 8 processes with 8 tasks each. `HOLD_MS` sets the average time for which they hold a permit.
-fn share_a_semaphore(seconds: u64) {
+/// Asserts that 8 processes with 8 tasks each never exceed a semaphore's limit while servers fail.
+/// Set `HOLD_MS` to change the average hold time.
+fn assert_semaphore_limit_holds(seconds: u64) {
     let mut servers = Servers::with(5, &Options::new().persistent()).unwrap();
     let hold = std::env::var("HOLD_MS").unwrap_or_else(|_| "100".to_owned());
     let (lines, printed) = channel();
     let host = |number| Host::start(number, ["permits", &hold], &servers, &lines);
     let mut hosts: Vec<Host> = (0..8).map(host).collect();
     drop(lines);
-    let next = || Hold::parse(printed.recv_timeout(LONG).expect("no task gets a permit"));
+    let next = || {
+        Hold::parse(
+            printed
+                .recv_timeout(LONG)
+                .expect("no task acquired a permit"),
+        )
+    };
     let mut holds = vec![next()];
     let start = now();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .unwrap();
-    let rounds = runtime.block_on(disturb(&mut servers, || {
+    let rounds = runtime.block_on(inject_failures(&mut servers, || {
         now() < start + Duration::from_secs(seconds)
     }));
     let end = now();
-    // Each task ends after its next permit.
+    // Closing stdin tells each task to exit after its next permit.
     for host in &mut hosts {
         host.0.stdin = None;
     }
@@ -125,7 +133,7 @@ fn share_a_semaphore(seconds: u64) {
     assert_eq!(
         printed.try_recv(),
         Err(TryRecvError::Disconnected),
-        "a process does not end"
+        "a process did not exit"
     );
     assert!(
         hosts
@@ -134,7 +142,7 @@ fn share_a_semaphore(seconds: u64) {
     );
 
     let all = periods(&holds, start, end);
-    let most = all.iter().map(|(holders, _)| *holders).max().unwrap();
+    let max_holders = all.iter().map(|(holders, _)| *holders).max().unwrap();
     let full: Duration = all
         .iter()
         .filter(|(holders, _)| *holders == 5)
@@ -145,38 +153,41 @@ fn share_a_semaphore(seconds: u64) {
         .map(|(holders, time)| *time * holders.unsigned_abs() / 5)
         .sum();
     let [full, used] = [full, used].map(|time| 100.0 * time.div_duration_f64(end - start));
-    let of_host = |host| periods(holds.iter().filter(|hold| hold.host == host), start, end);
+    let host_periods = |host| periods(holds.iter().filter(|hold| hold.host == host), start, end);
     let (_, longest) = (0..8)
-        .flat_map(of_host)
+        .flat_map(host_periods)
         .filter(|(holders, _)| *holders == 0)
         .max()
         .unwrap();
     println!(
-        "{} holds of {hold} ms, {rounds} rounds of failures in {seconds} s: at most {most} at once; all 5 permits in use \
-         {full:.1} % of the time, each {used:.1} %; a process had none for at most {longest:.1?}",
+        "{} holds of {hold} ms, {rounds} rounds of failures in {seconds} s: at most {max_holders} concurrent; all 5 permits in use \
+         {full:.1}% of the time, each {used:.1}%; a process had none for at most {longest:.1?}",
         holds.len(),
     );
-    assert!(most <= 5, "{most} tasks had a permit at the same time");
+    assert!(
+        max_holders <= 5,
+        "{max_holders} tasks held a permit concurrently"
+    );
     let served: BTreeSet<_> = holds.iter().map(|hold| (hold.host, hold.id)).collect();
-    assert_eq!(served.len(), 64, "a task has never had a permit");
+    assert_eq!(served.len(), 64, "a task never acquired a permit");
     assert_eq!(count_keys(&servers), 0);
 }
 
 #[test]
-fn a_semaphore_has_no_surplus_holders_while_servers_fail() {
-    share_a_semaphore(2);
+fn semaphore_limit_holds_during_server_failures() {
+    assert_semaphore_limit_holds(2);
 }
 
 #[test]
 #[ignore = "slow"]
-fn exhaustive_a_semaphore_has_no_surplus_holders_in_thirty_seconds_of_failing_servers() {
-    share_a_semaphore(30);
+fn exhaustive_semaphore_limit_holds_during_sustained_server_failures() {
+    assert_semaphore_limit_holds(30);
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn exhaustive_latency_of_permits_is_measured() {
-    let servers = five();
+    let servers = five_servers();
     let here = Libraries::RedisRs.redlock(&servers);
     let there = Libraries::RedisRs.redlock(&servers);
     let _held = there
@@ -210,9 +221,9 @@ async fn exhaustive_latency_of_permits_is_measured() {
     );
 }
 
-/// Three hosts start each job 0.3 s apart, and a run takes 50 ms.
-async fn run_jobs(series: usize, ticks: u32) {
-    let servers = five();
+/// Asserts that a 50 ms job runs once per tick when three hosts start it 300 ms apart.
+async fn assert_jobs_run_once(series: usize, ticks: u32) {
+    let servers = five_servers();
     let hosts: Vec<Redlock> = (0..3)
         .map(|_| Libraries::RedisRs.redlock(&servers))
         .collect();
@@ -243,18 +254,18 @@ async fn run_jobs(series: usize, ticks: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scheduled_job_runs_once_on_three_hosts() {
-    run_jobs(5, 2).await;
+async fn scheduled_job_runs_once_across_three_hosts() {
+    assert_jobs_run_once(5, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn exhaustive_two_hundred_ticks_are_two_hundred_runs() {
-    run_jobs(10, 20).await;
+async fn exhaustive_scheduled_jobs_run_once_for_two_hundred_ticks() {
+    assert_jobs_run_once(10, 20).await;
 }
 
 #[test]
-fn blocking_code_has_permits_writers_and_jobs() {
+fn blocking_api_supports_semaphores_rw_locks_and_jobs() {
     let servers = Servers::start(1).unwrap();
     let redlock =
         redlocks::blocking::Redlock::new(Libraries::RedisRs.builder(servers.urls())).unwrap();
@@ -279,11 +290,11 @@ fn blocking_code_has_permits_writers_and_jobs() {
     assert_eq!(once.run(fail).unwrap(), None);
 }
 
-/// A process that is killed when this is dropped.
+/// A child process, killed on drop.
 struct Host(Child);
 
 impl Host {
-    /// Starts the program, and forwards each line of its output together with the host's number.
+    /// Spawns the `host` binary and forwards each line of its output, tagged with `number`.
     fn start(
         number: usize,
         arguments: [&str; 2],
@@ -298,7 +309,7 @@ impl Host {
         let mut child = program.stdin(Stdio::piped()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
         let lines = lines.clone();
-        // This thread ends when the program exits.
+        // The thread exits along with the child.
         thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
                 drop(lines.send((number, line)));
@@ -317,14 +328,14 @@ impl Drop for Host {
 
 #[test]
 #[ignore = "slow"]
-fn another_host_runs_the_job_of_a_killed_one() {
-    let servers = five();
+fn another_host_takes_over_job_after_crash() {
+    let servers = five_servers();
     let run = |tick| {
         let (lines, printed) = channel();
         let name = format!("job{tick}");
         let first = Host::start(0, ["long-job", &name], &servers, &lines);
         let wait_for = |text: &str| loop {
-            let (host, line) = printed.recv_timeout(LONG).expect("no host runs the job");
+            let (host, line) = printed.recv_timeout(LONG).expect("no host ran the job");
             if line == text {
                 return host;
             }
@@ -339,21 +350,21 @@ fn another_host_runs_the_job_of_a_killed_one() {
             scope.spawn(move || (series..200).step_by(5).for_each(run));
         }
     });
-    println!("200 ticks with a host killed during the job: another host has completed each");
+    println!("200 ticks with a host killed during the job: another host completed every one");
 }
 
-/// How the term of a leader ends.
+/// How a leader's term ends.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum End {
+enum TermEnd {
     Kill,
     Release,
 }
 
-/// Replaces the leader again and again. Its records, and those of the next one, must not overlap.
-fn replace_leaders(times: usize, end: End, ttl: Duration) {
-    let servers = five();
+/// Replaces the leader repeatedly and asserts that consecutive terms never overlap.
+fn assert_terms_do_not_overlap(times: usize, end: TermEnd, ttl: Duration) {
+    let servers = five_servers();
     let (lines, printed) = channel();
-    let task = if end == End::Kill {
+    let task = if end == TermEnd::Kill {
         "leader"
     } else {
         "short-leader"
@@ -363,10 +374,13 @@ fn replace_leaders(times: usize, end: End, ttl: Duration) {
     let mut hosts: BTreeMap<usize, Host> = (0..3).map(|number| (number, start(number))).collect();
     let mut terms = BTreeMap::new();
     let mut kills = 0;
-    while terms.len() <= times || (end == End::Kill && kills < times) {
-        let term = Hold::parse(printed.recv_timeout(LONG).expect("there is no leader"));
-        // Records of killed hosts may still arrive.
-        if end == End::Kill && term.to > term.from + 20 * MS && hosts.remove(&term.host).is_some() {
+    while terms.len() <= times || (end == TermEnd::Kill && kills < times) {
+        let term = Hold::parse(printed.recv_timeout(LONG).expect("no leader was elected"));
+        // Output may still arrive from hosts that have already been killed.
+        if end == TermEnd::Kill
+            && term.to > term.from + 20 * MS
+            && hosts.remove(&term.host).is_some()
+        {
             kills += 1;
             hosts.insert(term.host + 3, start(term.host + 3));
         }
@@ -383,7 +397,7 @@ fn replace_leaders(times: usize, end: End, ttl: Duration) {
     for (one, next) in terms.values().zip(terms.values().skip(1)) {
         assert!(
             one.to < next.from,
-            "the terms {} and {} overlap",
+            "terms {} and {} overlap",
             one.id,
             next.id
         );
@@ -399,19 +413,19 @@ fn replace_leaders(times: usize, end: End, ttl: Duration) {
 }
 
 #[test]
-fn there_is_one_leader_although_leaders_are_killed() {
-    // The node timeout is a quarter of the TTL, and a busy machine must be able to meet it.
-    replace_leaders(2, End::Kill, 4_000 * MS);
+fn terms_do_not_overlap_when_leaders_crash() {
+    // The node timeout is a quarter of the TTL, and a loaded machine must be able to meet it.
+    assert_terms_do_not_overlap(2, TermEnd::Kill, 4_000 * MS);
 }
 
 #[test]
 #[ignore = "slow"]
-fn exhaustive_there_is_one_leader_although_fifty_leaders_are_killed() {
-    replace_leaders(50, End::Kill, 500 * MS);
+fn exhaustive_terms_do_not_overlap_across_fifty_leader_crashes() {
+    assert_terms_do_not_overlap(50, TermEnd::Kill, 500 * MS);
 }
 
 #[test]
 #[ignore = "slow"]
-fn there_is_one_leader_although_fifty_leaders_step_down() {
-    replace_leaders(50, End::Release, 4_000 * MS);
+fn terms_do_not_overlap_when_leaders_step_down() {
+    assert_terms_do_not_overlap(50, TermEnd::Release, 4_000 * MS);
 }

@@ -1,14 +1,14 @@
-//! Which commands a server receives.
+//! Verifies which commands, and how many, the client sends to a real Redis server.
 
 use std::time::Duration;
 
 use redlocks_tests::{FLUSH_TIMEOUT, server::Server};
 
 #[tokio::test]
-async fn a_full_semaphore_refuses_after_a_few_requests() {
+async fn exhausted_semaphore_refuses_in_few_requests() {
     let server = Server::start().unwrap();
     let [holder, other] = [(); 2].map(|()| redlocks::open(server.url()).unwrap());
-    // No renewal falls into the count.
+    // A long TTL keeps renewals out of the request count.
     let long = |lock: redlocks::Lock| lock.ttl(Duration::from_secs(3_600));
     let mut permits = holder
         .semaphore("s", 64)
@@ -51,7 +51,7 @@ async fn a_full_semaphore_refuses_after_a_few_requests() {
 }
 
 #[tokio::test]
-async fn without_a_fence_or_a_quarantine_no_script_needs_time_or_info() {
+async fn unfenced_locks_work_when_acl_denies_time_and_info() {
     let server = Server::start().unwrap();
     server
         .cmd::<()>(&["ACL", "SETUSER", "default", "-time", "-info"])

@@ -1,4 +1,5 @@
-//! Servers that lose their data in a restart while a lock is held.
+//! Verifies the restart policies against real Redis servers that lose their data while a lock is
+//! held.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ fn node(url: &str, policy: RestartPolicy) -> RedisNode {
     redis_node(url).restart_policy(policy).unwrap()
 }
 
-fn over(urls: [String; 3], policy: RestartPolicy, ttl: Duration) -> Redlock {
+fn client(urls: [String; 3], policy: RestartPolicy, ttl: Duration) -> Redlock {
     let nodes = urls.map(|url| node(&url, policy));
     let builder = Redlock::builder().nodes(nodes);
     builder
@@ -31,9 +32,9 @@ fn over(urls: [String; 3], policy: RestartPolicy, ttl: Duration) -> Redlock {
         .unwrap()
 }
 
-/// Waits until all these servers vote.
+/// Waits until every server is ready to vote.
 async fn wait_until_ready(servers: &[Server], policy: RestartPolicy) {
-    // A quarantine begins with the first request, so all servers get one at once.
+    // A server's quarantine starts with its first request, so contact them all concurrently.
     let wait = async |server: &Server| {
         let node = node(&server.url(), policy);
         while let Err(error) = node.check().await {
@@ -52,34 +53,34 @@ async fn wait_until_ready(servers: &[Server], policy: RestartPolicy) {
 /// What another client observed while a lock was held.
 #[derive(Debug, Default)]
 struct Observed {
-    /// The other client held the lock at the same time.
+    /// Whether both clients held the lock at the same time.
     overlap: bool,
     /// How many attempts failed with a server in quarantine.
     quarantines: u32,
 }
 
-/// Restarts one of the two servers that have granted a lock, without its data. Meanwhile, another
-/// client tries to acquire the lock.
+/// Acquires a lock on two of three servers and restarts one of the two with data loss, then has
+/// another client compete for the lock.
 async fn restart_while_locked(policy: RestartPolicy, ttl: Duration) -> Observed {
     let mut servers = Servers::start(3).unwrap();
     let [first, second, third] = [0, 1, 2].map(|index: usize| servers[index].url());
     // The holder cannot reach the first server.
     let unreachable = "redis://127.0.0.1:1".to_owned();
-    let holder = over([unreachable, second.clone(), third.clone()], policy, ttl);
-    let other = over([first, second, third], policy, ttl);
+    let holder = client([unreachable, second.clone(), third.clone()], policy, ttl);
+    let other = client([first, second, third], policy, ttl);
     wait_until_ready(&servers, policy).await;
     let held = holder.lock("r").timeout(LONG).await.unwrap();
     servers[1].kill();
     tokio::task::block_in_place(|| servers[1].restart()).unwrap();
     let mut observed = Observed::default();
-    // The first attempts may fail because the connection has ended.
+    // The first few attempts may fail on the closed connection.
     while held.is_valid() && !observed.overlap {
-        // Makes one attempt. Whether `try_acquire` returns a report depends on the order of the
-        // answers.
+        // Use a zero timeout for a single attempt, because whether `try_acquire` returns a report
+        // depends on the order of the responses.
         match other.lock("r").timeout(Duration::ZERO).await {
-            Ok(both) => {
-                observed.overlap = held.is_valid() && both.is_valid();
-                both.release().await;
+            Ok(second_guard) => {
+                observed.overlap = held.is_valid() && second_guard.is_valid();
+                second_guard.release().await;
             }
             Err(error) => {
                 let restarted = error.report().unwrap().nodes()[1]
@@ -95,16 +96,16 @@ async fn restart_while_locked(policy: RestartPolicy, ttl: Duration) -> Observed 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_trusted_server_that_has_lost_its_data_grants_a_held_lock_again() {
+async fn trust_policy_breaks_mutual_exclusion_after_data_loss() {
     let observed = restart_while_locked(RestartPolicy::Trust, LONG).await;
     assert!(observed.overlap, "{observed:?}");
 }
 
-/// The conformance suite also tests that a node in quarantine grants nothing.
+/// The conformance suite also checks that a quarantined node grants nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn a_server_in_quarantine_does_not_grant_a_held_lock_again() {
-    // On a busy machine, a short lock can expire before the other client reaches the restarted
+async fn quarantine_preserves_mutual_exclusion_after_data_loss() {
+    // On a loaded machine, a short TTL can expire before the other client reaches the restarted
     // server.
     for ttl in [3, 12, 48].map(Duration::from_secs) {
         let policy = RestartPolicy::Quarantine {
@@ -116,5 +117,5 @@ async fn a_server_in_quarantine_does_not_grant_a_held_lock_again() {
             return;
         }
     }
-    panic!("no server was in quarantine");
+    panic!("no attempt saw a quarantined server");
 }

@@ -1,4 +1,5 @@
-//! A fault of one node of five does not delay locks.
+//! Verifies that one faulty node out of five doesn't delay locking, using real Redis servers with
+//! one behind a proxy.
 
 use std::time::Instant;
 
@@ -10,20 +11,20 @@ use redlocks_tests::{
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
-    support::{NODE_TIMEOUT, count_keys, five},
+    support::{NODE_TIMEOUT, count_keys, five_servers},
 };
 
 /// Breaks the first server or the connection to it.
 type Fault = fn(&Server, &Proxy);
 
 also_with_mixed_libraries!(
-    a_fault_of_one_node_does_not_delay_locks,
+    single_node_fault_does_not_delay_locks,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_fault_of_one_node_does_not_delay_locks(libraries: Libraries) {
+async fn single_node_fault_does_not_delay_locks(libraries: Libraries) {
     let faults: [(&str, Fault); 8] = [
-        ("hung", |server, _| server.stop()),
+        ("hung", |server, _| server.suspend()),
         ("replica", |server, _| server.make_read_only().unwrap()),
         ("no memory", |server, _| server.fill_memory().unwrap()),
         ("refused", |_, proxy| {
@@ -42,16 +43,16 @@ async fn a_fault_of_one_node_does_not_delay_locks(libraries: Libraries) {
         ("slow", |_, proxy| proxy.set(Direction::Replies, Flow::Hold)),
     ];
     for (name, fault) in faults {
-        let servers = five();
+        let servers = five_servers();
         let proxy = Proxy::start(&servers[0]).unwrap();
         let urls = servers[1..].iter().map(Server::url).chain([proxy.url()]);
         let redlock = libraries.open(urls);
         redlock.lock("r").await.unwrap().release().await;
-        // Waits until the slower nodes are connected, too.
+        // Wait for the slower nodes to connect too.
         assert!(redlock.flush(FLUSH_TIMEOUT).await);
         fault(&servers[0], &proxy);
-        let pair = async |round| {
-            // Each round has its own name, because a slow node may still store the previous key.
+        let lock_cycle = async |round| {
+            // Use a fresh name, because a slow node may still have the previous round's key.
             let lock = redlock.lock(format!("{name} {round}"));
             let start = Instant::now();
             lock.try_acquire().await.unwrap().unwrap().release().await;
@@ -61,10 +62,10 @@ async fn a_fault_of_one_node_does_not_delay_locks(libraries: Libraries) {
                 start.elapsed()
             );
         };
-        // Concurrent requests share scripts.
-        join_all((20..100).map(pair)).await;
+        // Concurrent requests are batched into shared script calls.
+        join_all((20..100).map(lock_cycle)).await;
         for round in 0..20 {
-            pair(round).await;
+            lock_cycle(round).await;
         }
         servers[0].resume();
         servers[0].promote().unwrap();

@@ -1,4 +1,5 @@
-//! Many tasks over a few resources, while servers are stopped, killed and restarted in turn.
+//! Verifies mutual exclusion and cleanup under heavy contention while real Redis servers are
+//! paused, killed and restarted.
 
 use std::{
     env,
@@ -18,10 +19,10 @@ use tokio::{runtime::Handle, task::JoinSet};
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
-    support::{LONG, MS, count_keys, five, wait_until},
+    support::{LONG, MS, count_keys, five_servers, wait_until},
 };
 
-/// The state that all tasks share.
+/// State shared by all tasks.
 #[derive(Default)]
 struct Shared {
     holders: [AtomicU32; RESOURCES],
@@ -35,12 +36,12 @@ impl Shared {
     }
 }
 
-/// The result of a task.
+/// Statistics collected by one task.
 #[derive(Default)]
 struct TaskResult {
     timeouts: u64,
-    /// The longest time by which a wait exceeded its timeout.
-    late: Duration,
+    /// The most that any wait overran its timeout.
+    max_overrun: Duration,
     overlaps: u64,
 }
 
@@ -48,20 +49,22 @@ impl TaskResult {
     fn add(&mut self, other: &Self) {
         self.timeouts += other.timeouts;
         self.overlaps += other.overlaps;
-        self.late = self.late.max(other.late);
+        self.max_overrun = self.max_overrun.max(other.max_overrun);
     }
 }
 
 async fn work(task: usize, redlock: Redlock, shared: Arc<Shared>) -> TaskResult {
     let mut result = TaskResult::default();
     let mut round = task;
-    let mut timeout = TIMEOUT;
+    let mut timeout = INITIAL_TIMEOUT;
     while !shared.done.load(Ordering::Relaxed) {
         round += 1;
         let lock = redlock.lock(format!("soak:{}", round % RESOURCES));
         let start = Instant::now();
         let outcome = lock.clone().timeout(timeout).await;
-        result.late = result.late.max(start.elapsed().saturating_sub(timeout));
+        result.max_overrun = result
+            .max_overrun
+            .max(start.elapsed().saturating_sub(timeout));
         let Ok(guard) = outcome else {
             result.timeouts += 1;
             // On a slow machine, each task could reach the front of its queue with too little time
@@ -81,10 +84,14 @@ async fn work(task: usize, redlock: Redlock, shared: Arc<Shared>) -> TaskResult 
     result
 }
 
-/// Repeatedly stops one server and kills another one. Both work again before the next round.
-pub(super) async fn disturb(servers: &mut Servers, continues: impl Fn() -> bool) -> u32 {
+/// Pauses one server and kills another in each round, restoring both before the next. Returns the
+/// number of rounds.
+pub(super) async fn inject_failures(
+    servers: &mut Servers,
+    should_continue: impl Fn() -> bool,
+) -> u32 {
     let mut rounds = 0;
-    while continues() {
+    while should_continue() {
         fail_two_servers(servers, rounds).await;
         rounds += 1;
     }
@@ -94,7 +101,7 @@ pub(super) async fn disturb(servers: &mut Servers, continues: impl Fn() -> bool)
 async fn fail_two_servers(servers: &mut Servers, round: u32) {
     let stopped = round as usize % 5;
     let killed = (round as usize + 2) % 5;
-    servers[stopped].stop();
+    servers[stopped].suspend();
     servers[killed].kill();
     tokio::time::sleep(300 * MS).await;
     servers[stopped].resume();
@@ -103,30 +110,28 @@ async fn fail_two_servers(servers: &mut Servers, round: u32) {
 }
 
 also_with_mixed_libraries!(
-    two_hundred_tasks_survive_failing_servers,
+    mutual_exclusion_holds_during_server_failures,
     flavor = "multi_thread",
     worker_threads = 2
 );
-/// `SOAK_SECS` sets the duration.
-async fn two_hundred_tasks_survive_failing_servers(libraries: Libraries) {
+/// Set `SOAK_SECS` to change the duration.
+async fn mutual_exclusion_holds_during_server_failures(libraries: Libraries) {
     let seconds = env::var("SOAK_SECS").map_or(1, |seconds| seconds.parse().unwrap());
     soak(libraries, seconds).await;
 }
 
 also_with_mixed_libraries!(
     #[ignore = "slow"]
-    exhaustive_two_hundred_tasks_survive_twelve_seconds_of_failing_servers,
+    exhaustive_mutual_exclusion_holds_during_sustained_server_failures,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn exhaustive_two_hundred_tasks_survive_twelve_seconds_of_failing_servers(
-    libraries: Libraries,
-) {
+async fn exhaustive_mutual_exclusion_holds_during_sustained_server_failures(libraries: Libraries) {
     soak(libraries, 12).await;
 }
 
 async fn soak(libraries: Libraries, seconds: u64) {
-    // Without persistence, a restarted server would forget locks.
+    // Without persistence, a restarted server would lose its locks.
     let mut servers = Servers::with(5, &Options::new().persistent()).unwrap();
     let tasks = || Handle::current().metrics().num_alive_tasks();
     let before = tasks();
@@ -138,9 +143,9 @@ async fn soak(libraries: Libraries, seconds: u64) {
     for task in 0..TASKS {
         workers.spawn(work(task, redlock.clone(), Arc::clone(&shared)));
     }
-    let mut rounds = disturb(&mut servers, || start.elapsed().as_secs() < seconds).await;
-    // On a busy machine, the next failure can come before the client has recovered. So these rounds
-    // wait for locks.
+    let mut rounds = inject_failures(&mut servers, || start.elapsed().as_secs() < seconds).await;
+    // On a loaded machine, the next failure can hit before the client has recovered, so these extra
+    // rounds wait for progress.
     while shared.acquired() <= MIN_ACQUIRED {
         let before = shared.acquired();
         fail_two_servers(&mut servers, rounds).await;
@@ -150,7 +155,7 @@ async fn soak(libraries: Libraries, seconds: u64) {
         }
     }
     shared.done.store(true, Ordering::Relaxed);
-    let lasted = start.elapsed();
+    let elapsed = start.elapsed();
     let mut all = TaskResult::default();
     for result in workers.join_all().await {
         all.add(&result);
@@ -158,13 +163,13 @@ async fn soak(libraries: Libraries, seconds: u64) {
     let settling = Instant::now();
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let settling = settling.elapsed();
-    // The connections for subscriptions are closed a little later.
+    // Pub/sub connections linger briefly before they close.
     let mut connections: Vec<_>;
     let deadline = Instant::now() + LONG;
     loop {
         let count = |server: &Server| server.connections().unwrap().len();
         connections = servers.iter().map(count).collect();
-        if connections.iter().all(|count| *count <= CONNECTIONS) || Instant::now() > deadline {
+        if connections.iter().all(|count| *count <= MAX_CONNECTIONS) || Instant::now() > deadline {
             break;
         }
         tokio::time::sleep(50 * MS).await;
@@ -177,36 +182,36 @@ async fn soak(libraries: Libraries, seconds: u64) {
     }
     let left = tasks() - before;
     println!(
-        "{TASKS} tasks, {lasted:?}, {rounds} rounds of failures: {} acquired, {} timeouts, at most \
+        "{TASKS} tasks, {elapsed:?}, {rounds} rounds of failures: {} acquired, {} timeouts, at most \
          {:?} late, settled in {settling:?}; left: {keys} keys, {left} tasks, \
          connections {connections:?}",
         shared.acquired(),
         all.timeouts,
-        all.late
+        all.max_overrun
     );
     assert_eq!(all.overlaps, 0, "two tasks held the same lock");
-    assert_eq!(keys, 0, "keys are left");
-    assert_eq!(left, 0, "tasks are left");
+    assert_eq!(keys, 0, "keys were leaked");
+    assert_eq!(left, 0, "tasks were leaked");
     assert!(
-        connections.iter().all(|count| *count <= CONNECTIONS),
+        connections.iter().all(|count| *count <= MAX_CONNECTIONS),
         "{connections:?}"
     );
     // A task that missed its wake-up would wait much longer than this.
-    assert!(all.late < LONG / 4, "{:?}", all.late);
+    assert!(all.max_overrun < LONG / 4, "{:?}", all.max_overrun);
 }
 
 also_with_mixed_libraries!(
-    a_server_that_hung_under_load_keeps_no_keys,
+    server_paused_under_load_leaks_no_keys,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_server_that_hung_under_load_keeps_no_keys(libraries: Libraries) {
-    let servers = five();
+async fn server_paused_under_load_leaks_no_keys(libraries: Libraries) {
+    let servers = five_servers();
     let redlock = libraries.redlock(&servers);
     redlock.lock("warm").await.unwrap().release().await;
-    // Waits until the slower nodes are connected, too.
+    // Wait for the slower nodes to connect too.
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
-    servers[2].stop();
+    servers[2].suspend();
     let mut workers = JoinSet::new();
     for task in 0..50 {
         let redlock = redlock.clone();
@@ -221,16 +226,16 @@ async fn a_server_that_hung_under_load_keeps_no_keys(libraries: Libraries) {
     servers[2].resume();
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let calls = servers[2].calls("set").unwrap();
-    println!("{calls} acquires reached the hanging server");
-    assert!(calls > 1, "no request reached the hanging server");
+    println!("{calls} acquires reached the paused server");
+    assert!(calls > 1, "no request reached the paused server");
     assert_eq!(count_keys(&servers), 0);
 }
 
-/// The maximum number of connections from one node.
-const CONNECTIONS: usize = 1;
+/// The most connections that a node may keep open when idle.
+const MAX_CONNECTIONS: usize = 1;
 const TASKS: usize = 200;
 const RESOURCES: usize = 8;
-/// The test needs at least this number of locks.
+/// The number of acquisitions needed for a meaningful run.
 const MIN_ACQUIRED: u64 = 500;
-/// The first timeout of each task.
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// Each task's lock timeout, before any doubling.
+const INITIAL_TIMEOUT: Duration = Duration::from_secs(2);

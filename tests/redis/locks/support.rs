@@ -1,4 +1,4 @@
-//! Servers, time limits, and waiting for conditions.
+//! Provides server setup, timeouts and polling helpers for the lock tests.
 
 use std::time::{Duration, Instant};
 
@@ -6,12 +6,12 @@ use redlocks::Guard;
 use redlocks_tests::server::{Server, Servers};
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
-/// The node timeout of these tests. It is longer than a healthy server takes on a busy machine.
+/// A node timeout that a healthy server meets even on a loaded machine.
 pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time limit for a test that hangs.
+/// How long to wait before concluding that a test has hung.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
-pub(crate) fn five() -> Servers {
+pub(crate) fn five_servers() -> Servers {
     Servers::start(5).unwrap()
 }
 
@@ -27,16 +27,19 @@ pub(crate) async fn wait_for_renewals(guard: &Guard, count: usize) {
     }
 }
 
-/// Waits for a condition. Panics after [`LONG`].
+/// Polls until `condition` holds, panicking after [`LONG`].
 pub(crate) async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < LONG, "not within {LONG:?}: {description}");
+        assert!(
+            start.elapsed() < LONG,
+            "timed out after {LONG:?} waiting until {description}"
+        );
         tokio::time::sleep(10 * MS).await;
     }
 }
 
-/// The number of keys on these servers.
+/// Returns the total number of keys across `servers`.
 pub(crate) fn count_keys(servers: &[Server]) -> u64 {
     servers
         .iter()

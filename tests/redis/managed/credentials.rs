@@ -1,4 +1,4 @@
-//! Passwords that change while a lock is held.
+//! Verifies credential rotation against real standalone, Sentinel and Cluster deployments.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,11 +23,11 @@ use tokio::{sync::watch, time::timeout};
 
 use super::support::{cluster_url, has_subscriber, redlock, sentinel_url, until};
 
-/// Provides the current password of the user `app`, to both libraries.
+/// A credentials provider that supplies the `app` user's current password to either client library.
 #[derive(Clone, Debug)]
 struct Passwords {
     current: watch::Sender<String>,
-    /// The port of a sentinel, which needs no login.
+    /// The sentinel's port, if there is one. The sentinel doesn't require authentication.
     sentinel: Option<u16>,
 }
 
@@ -44,12 +44,13 @@ impl StreamingCredentialsProvider for Passwords {
     fn subscribe(&self) -> BoxStream<'static, RedisResult<BasicAuth>> {
         let mut passwords = self.current.subscribe();
         passwords.mark_changed();
-        let logins = stream::unfold(passwords, async |mut passwords| {
+        let auths = stream::unfold(passwords, async |mut passwords| {
             passwords.changed().await.ok()?;
-            let login = BasicAuth::new("app".to_owned(), passwords.borrow_and_update().clone());
-            Some((Ok(login), passwords))
+            let credentials =
+                BasicAuth::new("app".to_owned(), passwords.borrow_and_update().clone());
+            Some((Ok(credentials), passwords))
         });
-        logins.boxed()
+        auths.boxed()
     }
 }
 
@@ -70,7 +71,7 @@ impl CredentialProvider for Passwords {
     }
 }
 
-/// A node that gets its password from the provider.
+/// Opens a node that gets its credentials from `passwords`.
 fn open(adapter: Adapter, url: &str, passwords: &Passwords) -> AnyNode {
     with_test_timeouts(match adapter {
         Adapter::RedisRs(_) => any_node(
@@ -90,7 +91,7 @@ fn with_user() -> Options {
     Options::new().user("app", "secret-0", ["~*", "&*", "+@all"])
 }
 
-/// Replaces the password of `app`, and closes its connections.
+/// Changes the `app` user's password and closes its connections.
 fn rotate(server: &Server, password: &str) {
     server
         .cmd::<()>(&[
@@ -108,22 +109,22 @@ fn rotate(server: &Server, password: &str) {
 
 each_adapter!(
     #[ignore = "slow"]
-    a_lock_survives_rotations_on_a_server,
+    lock_survives_password_rotation_on_standalone_server,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_lock_survives_rotations_on_a_server(adapter: Adapter) {
+async fn lock_survives_password_rotation_on_standalone_server(adapter: Adapter) {
     let server = with_user().start().unwrap();
     assert_lock_survives(adapter, &server.url(), &[&server], Passwords::new()).await;
 }
 
 each_adapter!(
     #[ignore = "slow"]
-    a_lock_survives_rotations_behind_sentinels,
+    lock_survives_password_rotation_with_sentinel,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_lock_survives_rotations_behind_sentinels(adapter: Adapter) {
+async fn lock_survives_password_rotation_with_sentinel(adapter: Adapter) {
     let mut deployment = Sentinel::with(0, 1, &with_user(), &Options::new()).unwrap();
     let passwords = Passwords {
         sentinel: Some(deployment.sentinels()[0].port()),
@@ -135,17 +136,17 @@ async fn a_lock_survives_rotations_behind_sentinels(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_lock_survives_rotations_in_a_cluster,
+    lock_survives_password_rotation_in_cluster,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_lock_survives_rotations_in_a_cluster(adapter: Adapter) {
+async fn lock_survives_password_rotation_in_cluster(adapter: Adapter) {
     let cluster = Cluster::with(3, &with_user()).unwrap();
     let masters: Vec<_> = cluster.iter().collect();
     assert_lock_survives(adapter, &cluster_url(&cluster), &masters, Passwords::new()).await;
 }
 
-/// After each of three rotations, the lock must be renewed, and its waiter must subscribe again.
+/// Asserts that the lock is renewed and its waiter resubscribes after each of three rotations.
 async fn assert_lock_survives(
     adapter: Adapter,
     url: &str,
@@ -168,7 +169,7 @@ async fn assert_lock_survives(
         passwords.current.send_replace(password);
         let before = expiry();
         until("the lock is renewed", async || expiry() > before).await;
-        until("the waiter has subscribed again", is_waiting).await;
+        until("the waiter has resubscribed", is_waiting).await;
         assert!(guard.is_valid() && !waiter.is_finished());
     }
     assert!(guard.release().await.is_released());
@@ -182,11 +183,11 @@ async fn assert_lock_survives(
 }
 
 each_adapter!(
-    only_the_first_rejected_login_is_permanent,
+    auth_failure_is_permanent_only_on_first_connection,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn only_the_first_rejected_login_is_permanent(adapter: Adapter) {
+async fn auth_failure_is_permanent_only_on_first_connection(adapter: Adapter) {
     let server = with_user().start().unwrap();
     let passwords = Passwords::new();
     let node = open(adapter, &server.url(), &passwords);
@@ -203,49 +204,49 @@ async fn only_the_first_rejected_login_is_permanent(adapter: Adapter) {
         "{error:?}"
     );
     let name = Resource::new("r").unwrap();
-    until("the login is rejected", async || {
+    until("authentication fails", async || {
         let error = node.inspect(&name).await.unwrap_err();
         assert!(!error.kind().is_permanent(), "{error}");
         error.kind() == FailureKind::Rejected
     })
     .await;
     passwords.current.send_replace("secret-1".to_owned());
-    until("the node has logged in", async || {
+    until("the node has authenticated", async || {
         node.inspect(&name).await.is_ok()
     })
     .await;
 }
 
 each_adapter!(
-    an_open_connection_logs_in_again,
+    open_connection_reauthenticates,
     flavor = "multi_thread",
     worker_threads = 2
 );
-/// Services close a connection whose token has expired, unless it has sent a new one.
-async fn an_open_connection_logs_in_again(adapter: Adapter) {
+/// Managed services close a connection when its auth token expires, unless it has reauthenticated.
+async fn open_connection_reauthenticates(adapter: Adapter) {
     let server = with_user().start().unwrap();
     let passwords = Passwords::new();
     let node = open(adapter, &server.url(), &passwords);
     node.check().await.unwrap();
     let connections = server.connections().unwrap();
-    let logins = server.calls("auth").unwrap();
+    let auths = server.calls("auth").unwrap();
     server
         .cmd::<()>(&["ACL", "SETUSER", "app", ">secret-1"])
         .unwrap();
     passwords.current.send_replace("secret-1".to_owned());
-    until("it has logged in", async || {
-        server.calls("auth").unwrap() > logins
+    until("the connection has reauthenticated", async || {
+        server.calls("auth").unwrap() > auths
     })
     .await;
     assert_eq!(server.connections().unwrap(), connections);
 }
 
 each_adapter!(
-    a_dropped_node_releases_its_provider,
+    dropping_node_drops_credentials_provider,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_dropped_node_releases_its_provider(adapter: Adapter) {
+async fn dropping_node_drops_credentials_provider(adapter: Adapter) {
     let server = with_user().start().unwrap();
     let passwords = Passwords::new();
     let node = open(adapter, &server.url(), &passwords);

@@ -1,5 +1,5 @@
-//! Locks on servers as managed services run them: with eviction, clusters, sentinels, TLS and
-//! changing passwords.
+//! Verifies locking against real Redis servers configured like managed services, with eviction,
+//! Cluster, Sentinel, TLS and rotating credentials.
 
 mod credentials;
 mod settings;

@@ -1,4 +1,4 @@
-//! Servers that evict keys, or lack a command.
+//! Verifies the warnings and errors for real Redis servers that evict keys or disable a command.
 
 use std::{
     sync::{Arc, Mutex},
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use super::support::{redlock, until};
 
-fn evicting() -> Server {
+fn evicting_server() -> Server {
     let settings = ["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"];
     Options::new().persistent().args(settings).start().unwrap()
 }
@@ -34,7 +34,7 @@ impl Observer for Warnings {
     }
 }
 
-/// The text that a subscriber of `tracing` has written.
+/// Captures a `tracing` subscriber's output.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -49,11 +49,12 @@ impl std::io::Write for Log {
 }
 
 #[tokio::test]
-async fn the_default_settings_work_on_an_evicting_server_with_one_warning() {
-    let server = evicting();
+async fn evicting_server_works_by_default_and_warns_once() {
+    let server = evicting_server();
     let log = Log::default();
     let writer = log.clone();
-    // Global, because threads without a subscriber would disable the warning for all.
+    // Install the subscriber globally, or a thread without one could disable the warning for every
+    // thread.
     tracing_subscriber::fmt()
         .with_writer(move || writer.clone())
         .init();
@@ -78,11 +79,11 @@ async fn the_default_settings_work_on_an_evicting_server_with_one_warning() {
 }
 
 each_adapter!(
-    a_holder_is_warned_of_a_policy_that_changes,
+    eviction_policy_change_warns_after_reconnect,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_holder_is_warned_of_a_policy_that_changes(adapter: Adapter) {
+async fn eviction_policy_change_warns_after_reconnect(adapter: Adapter) {
     let server = Options::new().persistent().start().unwrap();
     let warnings = Arc::<Warnings>::default();
     let builder = Redlock::builder()
@@ -100,7 +101,7 @@ async fn a_holder_is_warned_of_a_policy_that_changes(adapter: Adapter) {
     for (name, value) in [("maxmemory", "100mb"), ("maxmemory-policy", "volatile-lru")] {
         server.cmd::<()>(&["CONFIG", "SET", name, value]).unwrap();
     }
-    // The node checks a new connection at once.
+    // Force a reconnect, since the node checks the settings on every new connection.
     server
         .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
         .unwrap();
@@ -112,12 +113,12 @@ async fn a_holder_is_warned_of_a_policy_that_changes(adapter: Adapter) {
 }
 
 each_adapter!(
-    a_strict_election_fails_with_the_reason,
+    strict_election_fails_on_evicting_server,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_strict_election_fails_with_the_reason(adapter: Adapter) {
-    let server = evicting();
+async fn strict_election_fails_on_evicting_server(adapter: Adapter) {
+    let server = evicting_server();
     let error = election_error(&redlock(adapter.open(&server.url()).strict())).await;
     assert!(
         error.to_string().contains("volatile-lru: set noeviction"),
@@ -126,11 +127,11 @@ async fn a_strict_election_fails_with_the_reason(adapter: Adapter) {
 }
 
 each_adapter!(
-    without_time_in_scripts_only_plain_locks_work,
+    only_unfenced_locks_work_without_time_command,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn without_time_in_scripts_only_plain_locks_work(adapter: Adapter) {
+async fn only_unfenced_locks_work_without_time_command(adapter: Adapter) {
     let server = Options::new()
         .args(["--rename-command", "time", "other"])
         .start()
@@ -155,9 +156,10 @@ async fn without_time_in_scripts_only_plain_locks_work(adapter: Adapter) {
     assert!(guard.release().await.is_released());
 }
 
-/// An election retries temporary errors without a limit, so it ends only after a permanent one.
+/// Runs an election and returns its error. The error must be permanent, because elections retry
+/// transient errors indefinitely.
 async fn election_error(redlock: &Redlock) -> Error {
     let election = redlock.leader("scheduler");
-    let elected = election.run(async |_| panic!("it was elected"));
+    let elected = election.run(async |_| panic!("unexpectedly elected leader"));
     timeout(TEST_TIMEOUT, elected).await.unwrap().unwrap_err()
 }

@@ -1,4 +1,4 @@
-//! Nodes, URLs and waiting, for the tests of managed services.
+//! Provides client, URL and polling helpers for the managed Redis and cluster tests.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub(crate) fn hour() -> Ttl {
     Ttl::new(Duration::from_secs(3600)).unwrap()
 }
 
-/// Locks that last for ten seconds, and whose node may take half of that to answer.
+/// Builds a `Redlock` with the default ten-second TTL and a five-second node timeout.
 pub(crate) fn redlock(node: impl LockNode) -> Redlock {
     Redlock::builder()
         .node(node)
@@ -33,16 +33,16 @@ pub(crate) fn cluster_url(cluster: &Cluster) -> String {
     )
 }
 
-/// The URL for the master of these sentinels, with this login before the host.
-pub(crate) fn sentinel_url(deployment: &mut Sentinel, login: &str) -> String {
+/// Returns the deployment's Sentinel URL, with `credentials` inserted before the host.
+pub(crate) fn sentinel_url(deployment: &mut Sentinel, credentials: &str) -> String {
     let port = deployment.sentinels()[0].port();
     format!(
-        "redis-sentinel://{login}127.0.0.1:{port}?sentinelServiceName={}",
+        "redis-sentinel://{credentials}127.0.0.1:{port}?sentinelServiceName={}",
         Sentinel::NAME
     )
 }
 
-/// Whether a client waits for the release of a lock on this server.
+/// Returns whether any client is subscribed to release notifications on `server`.
 pub(crate) fn has_subscriber(server: &Server) -> bool {
     !server
         .cmd::<Vec<String>>(&["PUBSUB", "CHANNELS", "redlocks:*"])
@@ -53,7 +53,10 @@ pub(crate) fn has_subscriber(server: &Server) -> bool {
 pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < TEST_TIMEOUT, "still waiting until {what}");
+        assert!(
+            start.elapsed() < TEST_TIMEOUT,
+            "timed out waiting until {what}"
+        );
         sleep(Duration::from_millis(10)).await;
     }
 }

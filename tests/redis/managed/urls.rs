@@ -1,4 +1,4 @@
-//! Clusters, sentinels and TLS, chosen by the URL alone.
+//! Verifies that the URL alone selects Cluster, Sentinel or TLS, against real Redis deployments.
 
 use std::fs;
 
@@ -20,8 +20,8 @@ use redlocks_tests::{
 
 use super::support::{cluster_url, redlock, sentinel_url};
 
-/// The program of the README.
-async fn lock_and_release(redlock: &Redlock) {
+/// Asserts that a lock/unlock cycle like the one in the README succeeds.
+async fn assert_lock_cycle_works(redlock: &Redlock) {
     let guard = redlock
         .lock("nightly-report")
         .timeout(TEST_TIMEOUT)
@@ -32,14 +32,14 @@ async fn lock_and_release(redlock: &Redlock) {
 
 each_adapter!(
     #[ignore = "cluster"]
-    the_url_of_a_cluster_reaches_all_masters,
+    cluster_url_reaches_all_masters,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn the_url_of_a_cluster_reaches_all_masters(adapter: Adapter) {
+async fn cluster_url_reaches_all_masters(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let redlock = redlock(adapter.open(&cluster_url(&cluster)));
-    lock_and_release(&redlock).await;
+    assert_lock_cycle_works(&redlock).await;
     let mut leases = Vec::new();
     for number in 0..30 {
         leases.push(
@@ -68,42 +68,42 @@ async fn the_url_of_a_cluster_reaches_all_masters(adapter: Adapter) {
 }
 
 each_adapter!(
-    the_url_of_sentinels_reaches_their_master,
+    sentinel_url_reaches_master,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn the_url_of_sentinels_reaches_their_master(adapter: Adapter) {
+async fn sentinel_url_reaches_master(adapter: Adapter) {
     let servers = Options::new().password("master");
     let sentinels = Options::new().password("sentinel");
     let mut deployment = Sentinel::with(0, 1, &servers, &sentinels).unwrap();
     let url = sentinel_url(&mut deployment, ":master@") + "&sentinelPassword=sentinel";
-    lock_and_release(&redlock(adapter.open(&url))).await;
+    assert_lock_cycle_works(&redlock(adapter.open(&url))).await;
     assert!(deployment.master().unwrap().calls("set").unwrap() > 0);
 
     let sentinel = &deployment.sentinels()[0];
     let error = adapter.open(&sentinel.url()).check().await.unwrap_err();
-    let right_url = format!(
+    let suggested_url = format!(
         "redis-sentinel://127.0.0.1:{}?sentinelServiceName=",
         sentinel.port()
     );
-    assert!(error.to_string().contains(&right_url), "{error}");
+    assert!(error.to_string().contains(&suggested_url), "{error}");
 }
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_plain_url_of_a_cluster_fails_for_every_name,
+    standalone_url_for_cluster_fails_for_every_resource,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_plain_url_of_a_cluster_fails_for_every_name(adapter: Adapter) {
+async fn standalone_url_for_cluster_fails_for_every_resource(adapter: Adapter) {
     let options = Options::new().user("blind", "secret", ["~*", "&*", "+@all", "-info"]);
     let options = options.user("restricted", "secret", ["~r", "+@all", "-info"]);
     let cluster = Cluster::with(3, &options).unwrap();
-    let right_url = format!("redis-cluster://127.0.0.1:{} ", cluster[0].port());
+    let suggested_url = format!("redis-cluster://127.0.0.1:{} ", cluster[0].port());
     let member = redlock(adapter.open(&cluster[0].url()));
     for number in 0..10 {
         let error = member.lock(format!("r{number}")).await.unwrap_err();
-        assert!(error.to_string().contains(&right_url), "{error}");
+        assert!(error.to_string().contains(&suggested_url), "{error}");
     }
     let error = member
         .list("")
@@ -115,8 +115,8 @@ async fn a_plain_url_of_a_cluster_fails_for_every_name(adapter: Adapter) {
     assert_eq!(cluster[0].calls("set").unwrap(), 0);
 
     let owner = cluster.owner(cluster.slot("r").unwrap()).unwrap();
-    // Without `INFO`, the keys of the check reveal the cluster. Without those, the first
-    // redirection does.
+    // If the ACL denies `INFO`, the connection check's probe keys reveal the cluster. If it denies
+    // those too, the first redirection does.
     for (user, master) in [("blind", owner), ("restricted", (owner + 1) % 3)] {
         let member = redlock(adapter.open(&cluster[master].url_for(user).unwrap()));
         let error = member.lock("r").await.unwrap_err();
@@ -127,12 +127,12 @@ async fn a_plain_url_of_a_cluster_fails_for_every_name(adapter: Adapter) {
     }
 }
 
-each_adapter!(a_proxy_that_calls_itself_a_cluster_is_accepted_if_it_serves_all_slots);
-async fn a_proxy_that_calls_itself_a_cluster_is_accepted_if_it_serves_all_slots(adapter: Adapter) {
+each_adapter!(cluster_mode_proxy_is_accepted_if_it_serves_all_slots);
+async fn cluster_mode_proxy_is_accepted_if_it_serves_all_slots(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = FakeServer::start(&server).unwrap();
     proxy.set_reply("INFO", FakeReply::Bytes(b"$18\r\nredis_mode:cluster\r\n"));
-    lock_and_release(&redlock(adapter.open(&proxy.url()))).await;
+    assert_lock_cycle_works(&redlock(adapter.open(&proxy.url()))).await;
 
     proxy.set_reply(
         "PTTL",
@@ -144,11 +144,11 @@ async fn a_proxy_that_calls_itself_a_cluster_is_accepted_if_it_serves_all_slots(
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_wrong_password_for_a_cluster_is_a_permanent_error,
+    cluster_auth_failure_is_permanent,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn a_wrong_password_for_a_cluster_is_a_permanent_error(adapter: Adapter) {
+async fn cluster_auth_failure_is_permanent(adapter: Adapter) {
     let cluster = Cluster::with(1, &Options::new().password("right")).unwrap();
     let url = format!("redis-cluster://:wrong@127.0.0.1:{}", cluster[0].port());
     let error = adapter.open(&url).check().await.unwrap_err();
@@ -156,7 +156,7 @@ async fn a_wrong_password_for_a_cluster_is_a_permanent_error(adapter: Adapter) {
 }
 
 #[tokio::test]
-async fn a_private_authority_and_a_client_certificate_work() {
+async fn tls_works_with_private_ca_and_client_certificate() {
     install_crypto_provider();
     let server = Options::new()
         .tls()
@@ -177,7 +177,7 @@ async fn a_private_authority_and_a_client_certificate_work() {
             .map(with_test_timeouts)
     };
     let key = fs::read(server.dir().join("key.pem")).unwrap();
-    lock_and_release(&redlock(node(&server.url(), Some(key)).unwrap())).await;
+    assert_lock_cycle_works(&redlock(node(&server.url(), Some(key)).unwrap())).await;
 
     node(&server.url(), None)
         .unwrap()

@@ -1,4 +1,5 @@
-//! The documented user that can change only the locks of its application.
+//! Verifies against a real Redis server that the ACLs in `docs/redis-admin.md` let an application
+//! use its own locks but not touch anyone else's.
 
 use redlock_core::{FailureKind, LockNode, Redlock, RestartPolicy};
 use redlock_testkit::NodeExt;
@@ -9,14 +10,14 @@ use crate::{
     support::{HOUR, resource, token, ttl, until},
 };
 
-/// Creates this user from the documentation, and returns its URL.
+/// Runs the documented `ACL SETUSER` commands for `user` and returns a URL with its credentials.
 fn documented_user(server: &Server, user: &str) -> String {
     let page = include_str!("../../../docs/redis-admin.md");
     let commands: Vec<_> = page
         .lines()
         .filter(|line| line.starts_with(&format!("ACL SETUSER {user} ")))
         .collect();
-    assert!(!commands.is_empty(), "the page has no user {user}");
+    assert!(!commands.is_empty(), "user {user} is not documented");
     for command in commands {
         server
             .cmd::<()>(&command.split(' ').collect::<Vec<_>>())
@@ -33,13 +34,13 @@ fn redlock(node: impl LockNode, prefix: &str) -> Redlock {
     redlock.key_prefix(prefix).build().unwrap()
 }
 
-each_adapter!(the_documented_users_can_use_all_of_their_locks);
-async fn the_documented_users_can_use_all_of_their_locks(adapter: Adapter) {
+each_adapter!(documented_acl_users_can_use_their_locks);
+async fn documented_acl_users_can_use_their_locks(adapter: Adapter) {
     assert_documented_users_can_lock(async |url| adapter.open(url)).await;
 }
 
 #[tokio::test]
-async fn the_documented_users_can_lock_on_a_borrowed_connection() {
+async fn documented_acl_users_can_lock_on_borrowed_connection() {
     assert_documented_users_can_lock(async |url| {
         let node = Kind::ConnectionManager.open(url, Timeouts::Long, RestartPolicy::Trust);
         node.await.unwrap()
@@ -49,7 +50,7 @@ async fn the_documented_users_can_lock_on_a_borrowed_connection() {
 
 async fn assert_documented_users_can_lock<N: LockNode>(open: impl AsyncFn(&str) -> N) {
     for (user, prefix) in [("locks", "any:"), ("app", "app:"), ("tagged", "{app}:")] {
-        // Braces change the names of counters and channels.
+        // Braces affect how fencing counters and channels are named.
         for name in ["r", "{shop}:r", "r}"] {
             use_locks(&open, user, prefix, name).await;
         }
@@ -87,12 +88,12 @@ async fn use_locks<N: LockNode>(
         .await;
 }
 
-each_adapter!(the_documented_user_cannot_change_the_locks_of_others);
-async fn the_documented_user_cannot_change_the_locks_of_others(adapter: Adapter) {
+each_adapter!(documented_acl_denies_access_to_other_prefixes);
+async fn documented_acl_denies_access_to_other_prefixes(adapter: Adapter) {
     let server = Server::start().unwrap();
     let url = documented_user(&server, "app");
     let theirs = redlock(adapter.node(&server), "other:");
-    // Names can contain the prefix of the documented user.
+    // Include names that embed the restricted user's prefix.
     let mut held = Vec::new();
     for name in ["r", "{app:}", "}app:"] {
         held.push(theirs.lock(name).fenced().await.unwrap());
@@ -104,16 +105,20 @@ async fn the_documented_user_cannot_change_the_locks_of_others(adapter: Adapter)
         .unwrap_err();
     assert!(error.to_string().contains("permissions"), "{error}");
     let mut keys = server.keys().unwrap();
-    assert_eq!(keys.len(), 6, "each lock has a key and a counter: {keys:?}");
+    assert_eq!(
+        keys.len(),
+        6,
+        "expected a key and a counter per lock: {keys:?}"
+    );
     keys.extend(["redlocks:epoch", "redlocks:cache:other:r"].map(str::to_owned));
     for key in &keys {
         for command in [&["SET", key, "1"][..], &["DEL", key], &["GET", key]] {
             let dry_run = [&["ACL", "DRYRUN", "app"], command].concat();
-            let answer: String = server.cmd(&dry_run).unwrap();
-            assert!(answer.contains("permissions"), "{command:?}: {answer}");
+            let reply: String = server.cmd(&dry_run).unwrap();
+            assert!(reply.contains("permissions"), "{command:?}: {reply}");
         }
     }
-    for rest in keys
+    for suffix in keys
         .iter()
         .filter_map(|key| key.strip_prefix("redlocks:fence"))
     {
@@ -122,7 +127,7 @@ async fn the_documented_user_cannot_change_the_locks_of_others(adapter: Adapter)
             "DRYRUN",
             "app",
             "PUBLISH",
-            &format!("redlocks:released{rest}"),
+            &format!("redlocks:released{suffix}"),
             "-",
         ];
         assert!(
@@ -130,7 +135,7 @@ async fn the_documented_user_cannot_change_the_locks_of_others(adapter: Adapter)
                 .cmd::<String>(&publish)
                 .unwrap()
                 .contains("permissions"),
-            "{rest}"
+            "{suffix}"
         );
     }
     let cache = ["ACL", "DRYRUN", "app", "SET", "redlocks:cache:app:r", "1"];
@@ -140,8 +145,8 @@ async fn the_documented_user_cannot_change_the_locks_of_others(adapter: Adapter)
     }
 }
 
-each_adapter!(the_documented_user_can_use_only_its_own_quarantine);
-async fn the_documented_user_can_use_only_its_own_quarantine(adapter: Adapter) {
+each_adapter!(documented_acl_allows_only_own_quarantine_key);
+async fn documented_acl_allows_only_own_quarantine_key(adapter: Adapter) {
     let server = Server::start().unwrap();
     let url = documented_user(&server, "app");
     let node = adapter
@@ -160,8 +165,8 @@ async fn the_documented_user_can_use_only_its_own_quarantine(adapter: Adapter) {
     assert_eq!(server.keys().unwrap(), ["redlocks:epoch:app"]);
 }
 
-each_adapter!(names_of_internal_keys_are_rejected);
-async fn names_of_internal_keys_are_rejected(adapter: Adapter) {
+each_adapter!(reserved_key_names_are_rejected);
+async fn reserved_key_names_are_rejected(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     for name in ["redlocks:fence:{pay}", "redlocks:epoch"] {

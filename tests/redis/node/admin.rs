@@ -1,4 +1,4 @@
-//! Listing and resetting locks.
+//! Verifies listing and resetting locks on a real Redis server.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use redlocks_tests::{
     server::{FakeReply, FakeServer, Server},
 };
 
-use crate::support::{HOUR, exists, list_locks, pttl, resource, token, ttl, user};
+use crate::support::{HOUR, exists, list_locks, node_with_acl, pttl, resource, token, ttl};
 
 each_adapter!(only_locks_are_listed);
 async fn only_locks_are_listed(adapter: Adapter) {
@@ -19,7 +19,7 @@ async fn only_locks_are_listed(adapter: Adapter) {
     node.acquire(&resource("lock"), &token(b"\xff\0"), ttl(HOUR))
         .await
         .unwrap();
-    for words in [
+    for args in [
         &["SET", "endless", "v"][..],
         &["SET", "redlocks:epoch", "v", "PX", "60000"],
         &["SET", "redlocks:fence:{lock}", "7", "PX", "60000"],
@@ -30,7 +30,7 @@ async fn only_locks_are_listed(adapter: Adapter) {
         &["HSET", "hash", "f", "v"],
         &["SADD", "set", "v"],
     ] {
-        server.cmd::<()>(words).unwrap();
+        server.cmd::<()>(args).unwrap();
     }
     server
         .cmd::<()>(&["EVAL", r"redis.call('SET', 'l\255', 'v', 'PX', 60000)", "0"])
@@ -55,8 +55,8 @@ async fn only_locks_are_listed(adapter: Adapter) {
     assert!(pttl(&server, "lock") > 0);
 }
 
-each_adapter!(data_without_an_expiry_is_not_a_lock_and_stays);
-async fn data_without_an_expiry_is_not_a_lock_and_stays(adapter: Adapter) {
+each_adapter!(key_without_expiry_is_rejected_and_left_intact);
+async fn key_without_expiry_is_rejected_and_left_intact(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let name = resource("settings");
@@ -84,16 +84,16 @@ async fn data_without_an_expiry_is_not_a_lock_and_stays(adapter: Adapter) {
     assert_eq!(server.cmd::<String>(&["GET", "settings"]).unwrap(), data);
 }
 
-each_adapter!(a_repeated_reset_does_not_delete_the_lock_of_the_next_holder);
-/// Some client libraries send a command again after they have reconnected.
-async fn a_repeated_reset_does_not_delete_the_lock_of_the_next_holder(adapter: Adapter) {
+each_adapter!(replayed_reset_does_not_delete_next_holders_lock);
+/// Some client libraries resend commands after reconnecting.
+async fn replayed_reset_does_not_delete_next_holders_lock(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let name = resource("r");
     node.acquire(&name, &token("first"), ttl(HOUR))
         .await
         .unwrap();
-    // The server records all commands in its log, the latest one first.
+    // Record every command in the slow log, which lists the newest first.
     server
         .cmd::<()>(&["CONFIG", "SET", "slowlog-log-slower-than", "0"])
         .unwrap();
@@ -101,23 +101,23 @@ async fn a_repeated_reset_does_not_delete_the_lock_of_the_next_holder(adapter: A
     let log: Vec<(u64, u64, u64, Vec<String>, String, String)> =
         server.cmd(&["SLOWLOG", "GET", "100"]).unwrap();
     let commands = log.iter().rev().map(|entry| &entry.3);
-    let scripts: Vec<_> = commands.filter(|words| words[0] == "EVALSHA").collect();
-    // The first case shows that the recorded commands are those that delete the lock.
-    for (holder, stays) in [("first", false), ("next", true)] {
+    let scripts: Vec<_> = commands.filter(|args| args[0] == "EVALSHA").collect();
+    // The first case is a control: it proves that the replayed commands do delete the lock.
+    for (holder, survives) in [("first", false), ("next", true)] {
         node.acquire(&name, &token(holder), ttl(HOUR))
             .await
             .unwrap();
-        for words in &scripts {
+        for args in &scripts {
             server
-                .cmd::<()>(&words.iter().map(String::as_str).collect::<Vec<_>>())
+                .cmd::<()>(&args.iter().map(String::as_str).collect::<Vec<_>>())
                 .unwrap();
         }
-        assert_eq!(exists(&server, "r"), stays, "{holder}");
+        assert_eq!(exists(&server, "r"), survives, "{holder}");
     }
 }
 
-each_adapter!(locks_can_be_reset_without_permission_to_publish);
-async fn locks_can_be_reset_without_permission_to_publish(adapter: Adapter) {
+each_adapter!(reset_works_without_acl_permission_to_publish);
+async fn reset_works_without_acl_permission_to_publish(adapter: Adapter) {
     let server = Server::start().unwrap();
     let name = resource("r");
     let mine = token("mine");
@@ -131,7 +131,7 @@ async fn locks_can_be_reset_without_permission_to_publish(adapter: Adapter) {
         &["+@all", "resetchannels"],
         &["+@all", "allchannels", "-pubsub"],
     ] {
-        let node = user(adapter, &server, rules);
+        let node = node_with_acl(adapter, &server, rules);
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
         assert_eq!(
             node.reset(&name).await.unwrap(),
@@ -145,13 +145,13 @@ async fn locks_can_be_reset_without_permission_to_publish(adapter: Adapter) {
     assert!(notifications.next().await.is_some());
 }
 
-each_adapter!(the_documented_permissions_are_sufficient);
-async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
+each_adapter!(documented_acl_allows_list_and_reset);
+async fn documented_acl_allows_list_and_reset(adapter: Adapter) {
     let server = Server::start().unwrap();
     let lock = [
         "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha",
     ];
-    let operator = user(
+    let operator = node_with_acl(
         adapter,
         &server,
         &[&lock[..], &["+scan", "+getrange"]].concat(),
@@ -166,15 +166,15 @@ async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
         Some(token("mine"))
     );
 
-    let error = user(adapter, &server, &lock)
+    let error = node_with_acl(adapter, &server, &lock)
         .list("", None)
         .await
         .unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
 }
 
-each_adapter!(a_token_too_long_to_be_listed_is_a_permanent_error);
-async fn a_token_too_long_to_be_listed_is_a_permanent_error(adapter: Adapter) {
+each_adapter!(oversized_token_is_a_permanent_error);
+async fn oversized_token_is_a_permanent_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let long = token("x".repeat(1025));
@@ -184,8 +184,8 @@ async fn a_token_too_long_to_be_listed_is_a_permanent_error(adapter: Adapter) {
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
 }
 
-each_adapter!(an_invalid_cursor_is_rejected);
-async fn an_invalid_cursor_is_rejected(adapter: Adapter) {
+each_adapter!(invalid_cursor_is_rejected);
+async fn invalid_cursor_is_rejected(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let cursor = redlock_core::Cursor::new(*b"x 1");
@@ -200,8 +200,8 @@ async fn an_invalid_cursor_is_rejected(adapter: Adapter) {
     );
 }
 
-each_adapter!(a_listing_ends_even_if_the_server_never_reports_the_end);
-async fn a_listing_ends_even_if_the_server_never_reports_the_end(adapter: Adapter) {
+each_adapter!(listing_fails_if_scan_never_terminates);
+async fn listing_fails_if_scan_never_terminates(adapter: Adapter) {
     let server = Server::start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
     let node = adapter.open(&fake.url());

@@ -1,4 +1,4 @@
-//! A server as a cache.
+//! Verifies `ServerCache` against a real Redis server.
 
 use redlock_core::{Cache, CacheError, FailureKind, NodeError};
 use redlocks::{adapter::ServerCache, redis_rs::RedisCache};
@@ -19,8 +19,8 @@ fn kind(error: &CacheError) -> FailureKind {
     error.cause().downcast_ref::<NodeError>().unwrap().kind()
 }
 
-each_adapter!(any_value_is_read_as_it_was_written);
-async fn any_value_is_read_as_it_was_written(adapter: Adapter) {
+each_adapter!(arbitrary_keys_and_values_round_trip);
+async fn arbitrary_keys_and_values_round_trip(adapter: Adapter) {
     let server = Server::start().unwrap();
     let cache = cache(adapter, &server);
     let large = vec![0xab; 3_000_000];
@@ -32,7 +32,7 @@ async fn any_value_is_read_as_it_was_written(adapter: Adapter) {
             assert_eq!(cache.read(key).await.unwrap(), Some(value.to_vec()));
         }
     }
-    // There are no other keys, and all have an expiry.
+    // The cache creates no extra keys, and every key expires.
     assert_eq!(server.cmd::<u64>(&["DBSIZE"]).unwrap(), 5);
     for key in server.cmd::<Vec<String>>(&["KEYS", "*"]).unwrap() {
         assert!(key.starts_with("redlocks:cache:"), "{key}");
@@ -40,8 +40,8 @@ async fn any_value_is_read_as_it_was_written(adapter: Adapter) {
     }
 }
 
-each_adapter!(a_value_expires);
-async fn a_value_expires(adapter: Adapter) {
+each_adapter!(cached_value_expires);
+async fn cached_value_expires(adapter: Adapter) {
     let server = Server::start().unwrap();
     let cache = cache(adapter, &server);
     cache.write("k", b"v", ttl(HOUR)).await.unwrap();
@@ -53,8 +53,8 @@ async fn a_value_expires(adapter: Adapter) {
     .await;
 }
 
-each_adapter!(foreign_data_is_missing_or_an_error);
-async fn foreign_data_is_missing_or_an_error(adapter: Adapter) {
+each_adapter!(foreign_data_is_a_miss_or_an_error);
+async fn foreign_data_is_a_miss_or_an_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     let cache = cache(adapter, &server);
     server
@@ -70,8 +70,8 @@ async fn foreign_data_is_missing_or_an_error(adapter: Adapter) {
     assert_eq!(cache.read("list").await.unwrap().unwrap(), b"v");
 }
 
-each_adapter!(a_server_that_evicts_keys_can_be_a_cache);
-async fn a_server_that_evicts_keys_can_be_a_cache(adapter: Adapter) {
+each_adapter!(cache_accepts_server_with_eviction_policy);
+async fn cache_accepts_server_with_eviction_policy(adapter: Adapter) {
     let args = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"];
     let server = Options::new().args(args).start().unwrap();
     let node = adapter.node(&server).strict();
@@ -81,8 +81,8 @@ async fn a_server_that_evicts_keys_can_be_a_cache(adapter: Adapter) {
     assert_eq!(cache.read("k").await.unwrap().unwrap(), b"v");
 }
 
-each_adapter!(a_stopped_server_is_an_error);
-async fn a_stopped_server_is_an_error(adapter: Adapter) {
+each_adapter!(cache_fails_while_server_is_down_then_reconnects);
+async fn cache_fails_while_server_is_down_then_reconnects(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     let cache = cache(adapter, &server);
     cache.write("k", b"v", ttl(HOUR)).await.unwrap();
@@ -91,8 +91,8 @@ async fn a_stopped_server_is_an_error(adapter: Adapter) {
         cache.read("k").await.unwrap_err(),
         cache.write("k", b"v", ttl(HOUR)).await.unwrap_err(),
     ] {
-        let lost = [FailureKind::Closed, FailureKind::Unreachable];
-        assert!(lost.contains(&kind(&error)), "{error}");
+        let expected = [FailureKind::Closed, FailureKind::Unreachable];
+        assert!(expected.contains(&kind(&error)), "{error}");
         assert!(
             error.to_string().starts_with("the cache failed: "),
             "{error}"
@@ -105,9 +105,9 @@ async fn a_stopped_server_is_an_error(adapter: Adapter) {
     .await;
 }
 
-each_adapter!(the_documented_permissions_are_sufficient);
-async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
-    let may = [
+each_adapter!(documented_acl_allows_caching);
+async fn documented_acl_allows_caching(adapter: Adapter) {
+    let rules = [
         "+get",
         "+pttl",
         "+set",
@@ -115,7 +115,7 @@ async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
         "+evalsha",
         "~redlocks:cache:*",
     ];
-    let server = Options::new().user("u", "secret", may).start().unwrap();
+    let server = Options::new().user("u", "secret", rules).start().unwrap();
     let cache = ServerCache::from_node(adapter.open(&server.url_for("u").unwrap()));
     cache.write("k", b"v", ttl(HOUR)).await.unwrap();
     assert_eq!(cache.read("k").await.unwrap().unwrap(), b"v");

@@ -1,4 +1,5 @@
-//! Requests and nodes that are dropped.
+//! Verifies against a real Redis server that requests are cancel safe and that dropping a node
+//! frees its tasks and connections.
 
 use std::pin::pin;
 
@@ -9,16 +10,16 @@ use tokio::runtime::Handle;
 
 use crate::support::{HOUR, grants_lock, poll_and_drop, resource, token, ttl, until};
 
-each_adapter!(requests_can_be_dropped_at_any_poll);
-async fn requests_can_be_dropped_at_any_poll(adapter: Adapter) {
+each_adapter!(requests_are_cancel_safe_at_every_poll);
+async fn requests_are_cancel_safe_at_every_poll(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    drop_requests_at_any_poll(&node, || ()).await;
+    assert_cancel_safe(&node, || ()).await;
     assert_eq!(server.connections().unwrap().len(), 1);
 }
 
-each_adapter!(a_dropped_request_does_not_delay_others_that_connect);
-async fn a_dropped_request_does_not_delay_others_that_connect(adapter: Adapter) {
+each_adapter!(request_cancelled_while_connecting_does_not_block_others);
+async fn request_cancelled_while_connecting_does_not_block_others(adapter: Adapter) {
     let server = Server::start().unwrap();
     for polls in 0..5 {
         let node = adapter.node(&server);
@@ -27,7 +28,7 @@ async fn a_dropped_request_does_not_delay_others_that_connect(adapter: Adapter) 
         let mut waiting = pin!(node.inspect(&name));
         assert!(futures::poll!(&mut waiting).is_pending());
         poll_and_drop(node.inspect(&name), polls).await;
-        // One request was dropped, and another is not polled.
+        // Neither the cancelled request nor the unpolled one may block this acquire.
         let vote = tokio::time::timeout(TEST_TIMEOUT, node.acquire(&name, &mine, ttl(HOUR)));
         assert_eq!(vote.await.unwrap().unwrap(), Vote::granted());
         node.release(&name, &mine).await.unwrap();
@@ -35,13 +36,13 @@ async fn a_dropped_request_does_not_delay_others_that_connect(adapter: Adapter) 
     }
 }
 
-each_adapter!(dropping_the_node_closes_the_connection_to_a_server_that_hangs);
-async fn dropping_the_node_closes_the_connection_to_a_server_that_hangs(adapter: Adapter) {
+each_adapter!(dropping_node_closes_connection_to_unresponsive_server);
+async fn dropping_node_closes_connection_to_unresponsive_server(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     assert!(grants_lock(&node).await);
     assert_eq!(server.connections().unwrap().len(), 1);
-    server.stop();
+    server.suspend();
     poll_and_drop(node.inspect(&resource("r")), 3).await;
     drop(node);
     tokio::task::yield_now().await;
@@ -52,9 +53,9 @@ async fn dropping_the_node_closes_the_connection_to_a_server_that_hangs(adapter:
     .await;
 }
 
-/// Cancels a lock's requests after every possible number of polls, and calls `check` each time.
-/// Releasing the lock must always work afterwards.
-async fn drop_requests_at_any_poll(node: &dyn LockNode, check: impl Fn()) {
+/// Cancels each kind of request after every possible number of polls, and asserts that the lock can
+/// still be released. Calls `check` after each round.
+async fn assert_cancel_safe(node: &dyn LockNode, check: impl Fn()) {
     let name = resource("r");
     let mine = token("mine");
     let theirs = token("theirs");
@@ -66,7 +67,7 @@ async fn drop_requests_at_any_poll(node: &dyn LockNode, check: impl Fn()) {
             poll_and_drop(node.inspect(&name), polls).await,
             poll_and_drop(node.release(&name, &mine), polls).await,
         ] == [true; 5];
-        // Earlier requests are executed before these.
+        // These releases can't overtake the cancelled requests.
         node.release(&name, &mine).await.unwrap();
         node.release(&name, &theirs).await.unwrap();
         assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
@@ -75,11 +76,11 @@ async fn drop_requests_at_any_poll(node: &dyn LockNode, check: impl Fn()) {
             return;
         }
     }
-    panic!("the requests never finish");
+    panic!("the requests never completed");
 }
 
-each_adapter!(dropping_the_last_clone_ends_all_tasks_and_connections);
-async fn dropping_the_last_clone_ends_all_tasks_and_connections(adapter: Adapter) {
+each_adapter!(dropping_last_clone_stops_tasks_and_closes_connections);
+async fn dropping_last_clone_stops_tasks_and_closes_connections(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     let tasks = || Handle::current().metrics().num_alive_tasks();
     assert_eq!(tasks(), 0);

@@ -1,4 +1,4 @@
-//! Many requests at once, which an adapter may send as pipelines.
+//! Verifies concurrent requests, which an adapter may pipeline, against a real Redis server.
 
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ use redlocks_tests::{
 use tokio::time::timeout;
 
 use crate::support::{
-    HOUR, assert_unpolled_requests_do_not_block, exists, poll_and_drop, resource, token, ttl,
-    until, user,
+    HOUR, assert_unpolled_requests_do_not_block, exists, node_with_acl, poll_and_drop, resource,
+    token, ttl, until,
 };
 
 const TOKEN: &str = "a secret token";
-const MANY: u64 = 50;
+const BURST_SIZE: u64 = 50;
 const RELEASE: Operation = Operation::Release { notify: true };
 
 fn acquire() -> Operation {
@@ -32,26 +32,26 @@ fn acquire() -> Operation {
     }
 }
 
-/// Sends requests for `r0`, `r1` and so on at once.
+/// Sends `operation` concurrently for the resources `r0`, `r1` and so on.
 async fn burst(node: &AnyNode, operation: Operation) -> Vec<Result<Vote, NodeError>> {
-    let call = async |number| {
-        let request = Request::new(resource(&format!("r{number}")), token(TOKEN), operation);
+    let call = async |index| {
+        let request = Request::new(resource(&format!("r{index}")), token(TOKEN), operation);
         node.call(&request).await.map(|reply| reply.vote)
     };
-    join_all((0..MANY).map(call)).await
+    join_all((0..BURST_SIZE).map(call)).await
 }
 
-async fn expect_granted(node: &AnyNode, operation: Operation) {
+async fn assert_all_granted(node: &AnyNode, operation: Operation) {
     for vote in burst(node, operation).await {
         assert_eq!(vote.unwrap(), Vote::granted());
     }
 }
 
-/// Acquires and releases many locks. Returns the number of scripts.
-async fn scripts_for_many_pairs(node: &AnyNode, server: &Server) -> u64 {
+/// Acquires and releases a burst of locks, and returns how many scripts the server ran.
+async fn count_scripts_per_burst(node: &AnyNode, server: &Server) -> u64 {
     let before = server.calls("evalsha").unwrap();
-    expect_granted(node, acquire()).await;
-    expect_granted(node, RELEASE).await;
+    assert_all_granted(node, acquire()).await;
+    assert_all_granted(node, RELEASE).await;
     assert_eq!(server.keys().unwrap(), [""; 0]);
     server.calls("evalsha").unwrap() - before
 }
@@ -61,30 +61,30 @@ async fn connected(node: AnyNode) -> AnyNode {
     node
 }
 
-each_adapter!(each_request_has_a_command_of_its_own);
-/// A proxy that shards routes a command by one key, so no command may serve two calls.
-async fn each_request_has_a_command_of_its_own(adapter: Adapter) {
+each_adapter!(each_request_is_a_separate_command);
+/// A sharding proxy routes each command by a single key, so requests must never be merged.
+async fn each_request_is_a_separate_command(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = connected(adapter.node(&server)).await;
-    assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
+    assert_eq!(count_scripts_per_burst(&node, &server).await, BURST_SIZE);
     assert_eq!(server.calls("publish").unwrap(), 0);
 }
 
-each_adapter!(a_server_that_has_forgotten_the_script_receives_it_again);
-async fn a_server_that_has_forgotten_the_script_receives_it_again(adapter: Adapter) {
+each_adapter!(flushed_script_is_reloaded);
+async fn flushed_script_is_reloaded(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = connected(adapter.node(&server)).await;
     server.cmd::<()>(&["SCRIPT", "FLUSH"]).unwrap();
-    expect_granted(&node, acquire()).await;
-    expect_granted(&node, RELEASE).await;
-    assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
+    assert_all_granted(&node, acquire()).await;
+    assert_all_granted(&node, RELEASE).await;
+    assert_eq!(count_scripts_per_burst(&node, &server).await, BURST_SIZE);
 }
 
-each_adapter!(of_several_releases_of_one_lock_only_one_succeeds);
-async fn of_several_releases_of_one_lock_only_one_succeeds(adapter: Adapter) {
+each_adapter!(only_one_concurrent_release_of_a_lock_succeeds);
+async fn only_one_concurrent_release_of_a_lock_succeeds(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    expect_granted(&node, acquire()).await;
+    assert_all_granted(&node, acquire()).await;
     let names = ["r0", "r1", "r2", "r2", "r2"].map(resource);
     let mine = token(TOKEN);
     let votes = join_all(names.iter().map(|name| node.release(name, &mine))).await;
@@ -92,50 +92,50 @@ async fn of_several_releases_of_one_lock_only_one_succeeds(adapter: Adapter) {
     assert_eq!(votes.filter(|vote| *vote == Vote::granted()).count(), 3);
 }
 
-each_adapter!(a_denied_key_fails_only_its_own_caller);
-async fn a_denied_key_fails_only_its_own_caller(adapter: Adapter) {
+each_adapter!(acl_denial_fails_only_the_affected_request);
+async fn acl_denial_fails_only_the_affected_request(adapter: Adapter) {
     let server = Server::start().unwrap();
     let rules = ["+@all", "resetkeys", "~redlocks:*", "~r??", "~r[0-8]"];
-    let node = connected(user(adapter, &server, &rules)).await;
+    let node = connected(node_with_acl(adapter, &server, &rules)).await;
     for operation in [acquire(), RELEASE] {
-        for (number, vote) in burst(&node, operation).await.into_iter().enumerate() {
-            assert_eq!(vote.ok(), (number != 9).then(Vote::granted), "r{number}");
+        for (index, vote) in burst(&node, operation).await.into_iter().enumerate() {
+            assert_eq!(vote.ok(), (index != 9).then(Vote::granted), "r{index}");
         }
     }
 }
 
-each_adapter!(a_release_among_many_notifies_its_subscriber);
-async fn a_release_among_many_notifies_its_subscriber(adapter: Adapter) {
+each_adapter!(concurrent_release_notifies_its_subscriber);
+async fn concurrent_release_notifies_its_subscriber(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let mut notifications = node.subscribe_to(&resource("r20"), None).await.unwrap();
-    assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
+    assert_eq!(count_scripts_per_burst(&node, &server).await, BURST_SIZE);
     assert_eq!(server.calls("publish").unwrap(), 1);
     timeout(TEST_TIMEOUT, notifications.next())
         .await
         .unwrap()
         .unwrap();
 
-    expect_granted(&node, acquire()).await;
-    expect_granted(&node, Operation::Release { notify: false }).await;
+    assert_all_granted(&node, acquire()).await;
+    assert_all_granted(&node, Operation::Release { notify: false }).await;
     assert_eq!(server.calls("publish").unwrap(), 1);
 }
 
-each_adapter!(a_release_among_many_reserves_the_lock_for_its_waiter);
-async fn a_release_among_many_reserves_the_lock_for_its_waiter(adapter: Adapter) {
+each_adapter!(concurrent_release_reserves_lock_for_its_waiter);
+async fn concurrent_release_reserves_lock_for_its_waiter(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    expect_granted(&node, acquire()).await;
+    assert_all_granted(&node, acquire()).await;
     let ticket = Ticket::after(1, 0, TEST_TIMEOUT);
     let request = Request::new(resource("r20"), token("waiter"), acquire()).with_ticket(ticket);
     node.call(&request).await.unwrap();
-    expect_granted(&node, RELEASE).await;
+    assert_all_granted(&node, RELEASE).await;
     let state = node.inspect(&resource("r20")).await.unwrap();
     assert_eq!(state, KeyState::Reserved(ticket));
 }
 
-each_adapter!(concurrent_grants_must_be_durable_too);
-async fn concurrent_grants_must_be_durable_too(adapter: Adapter) {
+each_adapter!(concurrent_grants_require_replication);
+async fn concurrent_grants_require_replication(adapter: Adapter) {
     let server = Server::start().unwrap();
     let durability = Durability::replicated(1, Duration::from_millis(1));
     let node = connected(adapter.node(&server).durable(durability).unwrap()).await;
@@ -144,8 +144,8 @@ async fn concurrent_grants_must_be_durable_too(adapter: Adapter) {
     }
 }
 
-each_adapter!(a_server_that_cannot_write_grants_no_request);
-async fn a_server_that_cannot_write_grants_no_request(adapter: Adapter) {
+each_adapter!(read_only_or_out_of_memory_server_fails_every_acquire);
+async fn read_only_or_out_of_memory_server_fails_every_acquire(adapter: Adapter) {
     for fault in [Server::make_read_only, Server::fill_memory] {
         let server = Server::start().unwrap();
         let node = connected(adapter.node(&server)).await;
@@ -156,9 +156,9 @@ async fn a_server_that_cannot_write_grants_no_request(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "slow"]
-    a_connection_that_dies_under_many_requests_is_replaced
+    node_reconnects_when_connection_dies_under_load
 );
-async fn a_connection_that_dies_under_many_requests_is_replaced(adapter: Adapter) {
+async fn node_reconnects_when_connection_dies_under_load(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = adapter.open(&proxy.url());
@@ -171,44 +171,44 @@ async fn a_connection_that_dies_under_many_requests_is_replaced(adapter: Adapter
     .await;
 }
 
-each_adapter!(concurrent_requests_receive_their_own_answers);
-async fn concurrent_requests_receive_their_own_answers(adapter: Adapter) {
+each_adapter!(concurrent_requests_receive_their_own_replies);
+async fn concurrent_requests_receive_their_own_replies(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let names: Vec<_> = (0..300)
-        .map(|number| resource(&format!("r{number}")))
+        .map(|index| resource(&format!("r{index}")))
         .collect();
     let mine = token("mine");
     let theirs = token("theirs");
-    for number in (0..300).filter(|number| number % 3 == 1) {
-        let name = format!("r{number}");
+    for index in (0..300).filter(|index| index % 3 == 1) {
+        let name = format!("r{index}");
         server
             .cmd::<()>(&["SET", &name, "theirs", "PX", "3600000"])
             .unwrap();
     }
-    for number in (0..300).filter(|number| number % 3 == 2) {
+    for index in (0..300).filter(|index| index % 3 == 2) {
         server
-            .cmd::<u64>(&["LPUSH", &format!("r{number}"), "no lock"])
+            .cmd::<u64>(&["LPUSH", &format!("r{index}"), "no lock"])
             .unwrap();
     }
-    let asked = names
+    let requests = names
         .iter()
         .map(|name| node.acquire(name, &mine, ttl(HOUR)));
-    for (number, vote) in join_all(asked).await.into_iter().enumerate() {
-        match number % 3 {
+    for (index, vote) in join_all(requests).await.into_iter().enumerate() {
+        match index % 3 {
             0 => assert_eq!(vote.unwrap(), Vote::granted()),
             1 => {
                 let Vote::Refused(Refusal::HeldByAnother { holder, .. }) = vote.unwrap() else {
-                    panic!("r{number} is held")
+                    panic!("r{index} is held")
                 };
                 assert_eq!(holder, Some(theirs.fingerprint()));
             }
             _ => assert_eq!(vote.unwrap_err().kind(), FailureKind::Misconfigured),
         }
     }
-    let asked = names.iter().map(|name| node.release(name, &mine));
-    for (number, vote) in join_all(asked).await.into_iter().enumerate() {
-        match number % 3 {
+    let requests = names.iter().map(|name| node.release(name, &mine));
+    for (index, vote) in join_all(requests).await.into_iter().enumerate() {
+        match index % 3 {
             0 => assert_eq!(vote.unwrap(), Vote::granted()),
             1 => {
                 assert!(matches!(
@@ -221,23 +221,23 @@ async fn concurrent_requests_receive_their_own_answers(adapter: Adapter) {
     }
 }
 
-each_adapter!(a_dropped_acquire_is_executed_before_its_release);
-async fn a_dropped_acquire_is_executed_before_its_release(adapter: Adapter) {
+each_adapter!(cancelled_acquire_is_not_overtaken_by_its_release);
+async fn cancelled_acquire_is_not_overtaken_by_its_release(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     node.check().await.unwrap();
     let names: Vec<_> = (0..200)
-        .map(|number| resource(&format!("r{number}")))
+        .map(|index| resource(&format!("r{index}")))
         .collect();
-    let tokens: Vec<Token> = (0..200).map(|number| token(format!("t{number}"))).collect();
+    let tokens: Vec<Token> = (0..200).map(|index| token(format!("t{index}"))).collect();
     let claims = || names.iter().zip(&tokens);
     let mut acquires: Vec<_> = claims()
         .map(|(name, token)| Box::pin(node.acquire(name, token, ttl(HOUR))))
         .collect();
-    for (number, acquire) in acquires.iter_mut().enumerate() {
+    for (index, acquire) in acquires.iter_mut().enumerate() {
         // Some requests are dropped while still queued, others after they were sent.
         assert!(futures::poll!(acquire).is_pending());
-        if number % 50 == 0 {
+        if index % 50 == 0 {
             tokio::task::yield_now().await;
         }
     }
@@ -247,8 +247,8 @@ async fn a_dropped_acquire_is_executed_before_its_release(adapter: Adapter) {
     assert!(names.iter().all(|name| !exists(&server, name.as_str())));
 }
 
-each_adapter!(requests_that_are_not_polled_do_not_jam_the_connection);
-async fn requests_that_are_not_polled_do_not_jam_the_connection(adapter: Adapter) {
+each_adapter!(unpolled_requests_do_not_block_the_connection);
+async fn unpolled_requests_do_not_block_the_connection(adapter: Adapter) {
     let server = Server::start().unwrap();
     assert_unpolled_requests_do_not_block(&adapter.node(&server)).await;
 }
@@ -258,17 +258,17 @@ async fn all_requests_fail_when_the_server_dies(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     let node = adapter.node(&server);
     node.check().await.unwrap();
-    server.stop();
+    server.suspend();
     let names: Vec<_> = (0..50)
-        .map(|number| resource(&format!("r{number}")))
+        .map(|index| resource(&format!("r{index}")))
         .collect();
     let mine = token("mine");
-    let asked = join_all(
+    let requests = join_all(
         names
             .iter()
             .map(|name| node.acquire(name, &mine, ttl(HOUR))),
     );
-    let dies = async {
+    let kill_server = async {
         // An idle node yields several times before it sends. The runtime has a single thread, so
         // the number of yields doesn't depend on the machine's load.
         for _ in 0..100 {
@@ -276,34 +276,34 @@ async fn all_requests_fail_when_the_server_dies(adapter: Adapter) {
         }
         server.kill();
     };
-    let (votes, ()) = tokio::join!(asked, dies);
+    let (votes, ()) = tokio::join!(requests, kill_server);
     for vote in votes {
         assert_eq!(vote.unwrap_err().kind(), FailureKind::Closed);
     }
 }
 
 each_adapter!(
-    under_load_each_task_receives_its_own_answers_in_order,
+    requests_and_replies_stay_ordered_under_load,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn under_load_each_task_receives_its_own_answers_in_order(adapter: Adapter) {
+async fn requests_and_replies_stay_ordered_under_load(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    let tasks = (0..64).map(|number| {
+    let tasks = (0..64).map(|index| {
         let node = node.clone();
-        let name = resource(&format!("r{number}"));
+        let name = resource(&format!("r{index}"));
         tokio::spawn(async move {
-            // Tasks end at different times, so the node changes between pipelines and single
-            // commands.
-            for round in 0..2 * number {
-                let mine = token(format!("{number}:{round}"));
+            // The tasks finish at different times, which makes the node switch between pipelines
+            // and individual commands.
+            for round in 0..2 * index {
+                let mine = token(format!("{index}:{round}"));
                 node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
                 let state = node.inspect(&name).await.unwrap();
                 assert!(matches!(state, KeyState::Held { token, .. } if token == mine));
                 assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
 
-                let dropped = token(format!("dropped {number}:{round}"));
+                let dropped = token(format!("dropped {index}:{round}"));
                 poll_and_drop(node.acquire(&name, &dropped, ttl(HOUR)), 1 + round % 3).await;
                 node.release(&name, &dropped).await.unwrap();
             }
@@ -315,6 +315,6 @@ async fn under_load_each_task_receives_its_own_answers_in_order(adapter: Adapter
     assert_eq!(
         server.keys().unwrap(),
         Vec::<String>::new(),
-        "a release has overtaken its acquire"
+        "a release overtook its acquire"
     );
 }

@@ -1,5 +1,5 @@
-//! The parts of the contract of `LockNode` that are specific to Redis. The conformance suite checks
-//! the rest.
+//! Verifies the Redis-specific parts of the `LockNode` contract against a real server. The
+//! conformance suite covers the rest.
 
 use std::time::Duration;
 
@@ -13,27 +13,28 @@ use redlocks_tests::{
 };
 
 use crate::support::{
-    HOUR, grants_lock, has_ttl, pttl, record_commands, recorded, resource, token, ttl, until,
+    HOUR, grants_lock, has_ttl, pttl, record_commands, recorded_commands, resource, token, ttl,
+    until,
 };
 
-/// Checks that the latest `SET` in the server's slow log is an acquire with this TTL.
+/// Asserts that the latest `SET` in the slow log is an acquire with a TTL of `millis`.
 fn assert_last_set(adapter: Adapter, server: &Server, millis: &str) {
-    let sent = recorded(server, "SET", "r").remove(0);
+    let sent = recorded_commands(server, "SET", "r").remove(0);
     match adapter {
         Adapter::RedisRs(_) => assert_eq!(sent, ["SET", "r", "mine", "NX", "PX", millis]),
         Adapter::Fred(_) => assert_eq!(sent, ["SET", "r", "mine", "PX", millis, "NX"]),
     }
 }
 
-fn left(vote: Vote) -> Option<Duration> {
+fn remaining_ttl(vote: Vote) -> Option<Duration> {
     match vote {
         Vote::Refused(Refusal::HeldByAnother { remaining, .. }) => remaining,
-        other => panic!("{other:?} is not a refusal for another holder"),
+        other => panic!("expected `HeldByAnother`, got {other:?}"),
     }
 }
 
-each_adapter!(resp3 a_refusal_contains_the_remaining_time);
-async fn a_refusal_contains_the_remaining_time(adapter: Adapter) {
+each_adapter!(resp3 refusal_reports_remaining_ttl);
+async fn refusal_reports_remaining_ttl(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let name = resource("r");
@@ -48,31 +49,34 @@ async fn a_refusal_contains_the_remaining_time(adapter: Adapter) {
         .unwrap();
     let release = node.release(&name, &token("mine")).await.unwrap();
     for vote in [acquire, extend, release] {
-        let left = left(vote).unwrap();
+        let remaining = remaining_ttl(vote).unwrap();
         let hour = Duration::from_millis(HOUR);
-        assert!(left > hour - TEST_TIMEOUT && left <= hour, "{left:?}");
+        assert!(
+            remaining > hour - TEST_TIMEOUT && remaining <= hour,
+            "{remaining:?}"
+        );
     }
     assert_eq!(server.cmd::<String>(&["GET", "r"]).unwrap(), "theirs");
     assert!(has_ttl(&server, "r", HOUR));
 }
 
-each_adapter!(resp3 a_token_can_look_like_a_notification);
-/// `fred` takes an array of three values that begins with such a word for a notification.
-async fn a_token_can_look_like_a_notification(adapter: Adapter) {
+each_adapter!(resp3 token_is_not_mistaken_for_pubsub_message);
+/// `fred` mistakes a three-element array starting with one of these words for a pub/sub message.
+async fn token_is_not_mistaken_for_pubsub_message(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     for word in ["subscribe", "message"] {
         let name = resource(word);
         node.acquire(&name, &token(word), ttl(HOUR)).await.unwrap();
         let refusal = node.acquire(&name, &token("mine"), ttl(1)).await.unwrap();
-        assert!(left(refusal).is_some());
+        assert!(remaining_ttl(refusal).is_some());
         let key = node.inspect(&name).await.unwrap();
         assert!(matches!(key, KeyState::Held { token, .. } if token.as_bytes() == word.as_bytes()));
     }
 }
 
-each_adapter!(resp3 a_key_of_another_type_is_an_error_and_stays);
-async fn a_key_of_another_type_is_an_error_and_stays(adapter: Adapter) {
+each_adapter!(resp3 key_of_wrong_type_is_rejected_and_left_intact);
+async fn key_of_wrong_type_is_rejected_and_left_intact(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let mine = token("mine");
@@ -105,12 +109,12 @@ async fn a_key_of_another_type_is_an_error_and_stays(adapter: Adapter) {
     }
 }
 
-each_adapter!(resp3 one_of_many_concurrent_acquires_is_granted);
-async fn one_of_many_concurrent_acquires_is_granted(adapter: Adapter) {
+each_adapter!(resp3 exactly_one_concurrent_acquire_is_granted);
+async fn exactly_one_concurrent_acquire_is_granted(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let name = resource("r");
-    let asked = (0..200).map(|number| {
+    let tasks = (0..200).map(|number| {
         let node = node.clone();
         let name = name.clone();
         tokio::spawn(async move {
@@ -118,7 +122,7 @@ async fn one_of_many_concurrent_acquires_is_granted(adapter: Adapter) {
             node.acquire(&name, &mine, ttl(HOUR)).await.unwrap() == Vote::granted()
         })
     });
-    let votes = futures::future::join_all(asked).await;
+    let votes = futures::future::join_all(tasks).await;
     assert_eq!(
         votes
             .into_iter()
@@ -131,8 +135,8 @@ async fn one_of_many_concurrent_acquires_is_granted(adapter: Adapter) {
     assert_eq!(clients.lines().count(), 2, "{clients}");
 }
 
-each_adapter!(resp3 a_lost_script_is_sent_again_once);
-async fn a_lost_script_is_sent_again_once(adapter: Adapter) {
+each_adapter!(resp3 flushed_script_is_reloaded_once);
+async fn flushed_script_is_reloaded_once(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let name = resource("r");
@@ -153,8 +157,8 @@ async fn a_lost_script_is_sent_again_once(adapter: Adapter) {
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
 }
 
-each_adapter!(resp3 scripts_can_be_lost_under_load, flavor = "multi_thread", worker_threads = 2);
-async fn scripts_can_be_lost_under_load(adapter: Adapter) {
+each_adapter!(resp3 requests_survive_script_flushes_under_load, flavor = "multi_thread", worker_threads = 2);
+async fn requests_survive_script_flushes_under_load(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let workers = (0..16).map(|number| {
@@ -191,19 +195,19 @@ async fn scripts_can_be_lost_under_load(adapter: Adapter) {
     }
     assert!(
         server.calls("eval").unwrap() > 1,
-        "the scripts were always there"
+        "the flushes should have forced script reloads"
     );
-    assert_eq!(server.cmd::<u64>(&["DBSIZE"]).unwrap(), 0, "a key is left");
+    assert_eq!(server.cmd::<u64>(&["DBSIZE"]).unwrap(), 0, "leaked a key");
 }
 
-each_adapter!(resp3 a_server_has_the_same_identity_under_each_of_its_names);
-async fn a_server_has_the_same_identity_under_each_of_its_names(adapter: Adapter) {
+each_adapter!(resp3 server_id_does_not_depend_on_host_name);
+async fn server_id_does_not_depend_on_host_name(adapter: Adapter) {
     let servers = [Server::start().unwrap(), Server::start().unwrap()];
     let by_address = adapter.node(&servers[0]);
     assert_eq!(
         by_address.info().server_id(),
         None,
-        "nothing is known before the first call"
+        "the ID should be unknown until the node connects"
     );
     let url = format!("redis://localhost:{}", servers[0].port());
     let by_name = adapter.open(&url);
@@ -216,25 +220,25 @@ async fn a_server_has_the_same_identity_under_each_of_its_names(adapter: Adapter
     assert_ne!(by_address.info().server_id(), other.info().server_id());
 }
 
-each_adapter!(resp3 an_acquire_is_one_set_command_in_whole_milliseconds);
-async fn an_acquire_is_one_set_command_in_whole_milliseconds(adapter: Adapter) {
+each_adapter!(resp3 acquire_is_one_set_with_ttl_rounded_up_to_millis);
+async fn acquire_is_one_set_with_ttl_rounded_up_to_millis(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     node.check().await.unwrap();
     server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
     record_commands(&server);
-    let longest = Ttl::MAX.as_millis().to_string();
-    for (asked, millis) in [
+    let max_millis = Ttl::MAX.as_millis().to_string();
+    for (requested, millis) in [
         (Duration::from_millis(1), "1"),
         (Duration::from_nanos(1_000_001), "2"),
         (
             Duration::from_millis(Ttl::MAX.as_millis()),
-            longest.as_str(),
+            max_millis.as_str(),
         ),
     ] {
         server.cmd::<()>(&["DEL", "r"]).unwrap();
         let vote = node
-            .acquire(&resource("r"), &token("mine"), Ttl::new(asked).unwrap())
+            .acquire(&resource("r"), &token("mine"), Ttl::new(requested).unwrap())
             .await;
         assert_eq!(vote.unwrap(), Vote::granted());
         assert_last_set(adapter, &server, millis);
@@ -246,13 +250,13 @@ async fn an_acquire_is_one_set_command_in_whole_milliseconds(adapter: Adapter) {
     );
 }
 
-each_adapter!(resp3 a_url_selects_the_protocol);
-async fn a_url_selects_the_protocol(adapter: Adapter) {
+each_adapter!(resp3 url_selects_resp_version);
+async fn url_selects_resp_version(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     assert!(grants_lock(&node).await);
     let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();
-    let own = clients
+    let node_client = clients
         .lines()
         .find(|line| !line.contains("cmd=client"))
         .unwrap();
@@ -260,7 +264,7 @@ async fn a_url_selects_the_protocol(adapter: Adapter) {
         Protocol::Resp2 => "resp=2",
         Protocol::Resp3 => "resp=3",
     };
-    assert!(own.contains(expected), "{own}");
+    assert!(node_client.contains(expected), "{node_client}");
     drop(node);
     until(TEST_TIMEOUT, async || {
         server.connections().unwrap().is_empty()
@@ -268,8 +272,8 @@ async fn a_url_selects_the_protocol(adapter: Adapter) {
     .await;
 }
 
-each_adapter!(timeouts_can_have_any_duration);
-async fn timeouts_can_have_any_duration(adapter: Adapter) {
+each_adapter!(timeouts_accept_duration_max);
+async fn timeouts_accept_duration_max(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.try_open(&server.url()).unwrap();
     let node = node

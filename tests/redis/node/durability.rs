@@ -1,4 +1,5 @@
-//! Grants that must reach replicas.
+//! Verifies that a durable node only reports a grant once it's replicated or persisted, using real
+//! Redis masters and replicas.
 
 use std::time::Duration;
 
@@ -21,8 +22,8 @@ fn durable(adapter: Adapter, server: &Server, replicas: u32) -> AnyNode {
         .unwrap()
 }
 
-each_adapter!(a_grant_counts_when_a_replica_has_it);
-async fn a_grant_counts_when_a_replica_has_it(adapter: Adapter) {
+each_adapter!(grant_waits_for_replication);
+async fn grant_waits_for_replication(adapter: Adapter) {
     let master = Server::start().unwrap();
     let replica = Server::start().unwrap();
     replica.replicate(&master).unwrap();
@@ -67,14 +68,14 @@ async fn a_grant_counts_when_a_replica_has_it(adapter: Adapter) {
     assert_eq!(master.calls("wait").unwrap(), 4);
 }
 
-each_adapter!(a_grant_that_is_not_replicated_in_time_is_an_error);
-async fn a_grant_that_is_not_replicated_in_time_is_an_error(adapter: Adapter) {
+each_adapter!(replication_timeout_is_an_error);
+async fn replication_timeout_is_an_error(adapter: Adapter) {
     let master = Server::start().unwrap();
     let replica = Server::start().unwrap();
     replica.replicate(&master).unwrap();
     let name = resource("r");
     let mine = token("mine");
-    replica.stop();
+    replica.suspend();
     for node in [durable(adapter, &master, 1), durable(adapter, &master, 2)] {
         for error in [
             node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err(),
@@ -88,17 +89,17 @@ async fn a_grant_that_is_not_replicated_in_time_is_an_error(adapter: Adapter) {
             assert!(exists(&master, "r"));
         }
         assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-        let counted = node
+        let fenced = node
             .acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
             .await;
-        assert_eq!(counted.unwrap_err().delivery(), Delivery::Unknown);
+        assert_eq!(fenced.unwrap_err().delivery(), Delivery::Unknown);
         assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
     }
     replica.resume();
 }
 
-each_adapter!(a_refusal_needs_no_replicas);
-async fn a_refusal_needs_no_replicas(adapter: Adapter) {
+each_adapter!(refusal_does_not_require_replication);
+async fn refusal_does_not_require_replication(adapter: Adapter) {
     let server = Server::start().unwrap();
     let name = resource("r");
     adapter
@@ -113,17 +114,17 @@ async fn a_refusal_needs_no_replicas(adapter: Adapter) {
     assert!(matches!(vote, Vote::Refused(_)));
 }
 
-each_adapter!(without_an_append_only_file_no_grant_is_written);
-async fn without_an_append_only_file_no_grant_is_written(adapter: Adapter) {
+each_adapter!(persisted_durability_fails_without_aof);
+async fn persisted_durability_fails_without_aof(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let within = Duration::from_millis(200);
+    let timeout = Duration::from_millis(200);
     let node = adapter
         .node(&server)
-        .durable(Durability::persisted(0, within))
+        .durable(Durability::persisted(0, timeout))
         .unwrap();
     let name = resource("r");
     let mine = token("mine");
-    // The server does not support `WAITAOF`, or has no append-only file.
+    // Either the server doesn't support `WAITAOF`, or it rejects it because AOF is disabled.
     let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.delivery(), Delivery::Unknown);
     assert!(

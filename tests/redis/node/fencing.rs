@@ -1,4 +1,4 @@
-//! Counters for fencing tokens.
+//! Verifies the counters behind fencing tokens on a real Redis server.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -28,20 +28,20 @@ async fn release(node: &AnyNode, holder: &str) {
     );
 }
 
-fn count(vote: Vote) -> Fence {
+fn granted_fence(vote: Vote) -> Fence {
     match vote {
         Vote::Granted { counter, .. } => counter.expect("the grant has no counter"),
         refused => panic!("{refused:?}"),
     }
 }
 
-fn micros() -> u64 {
+fn now_micros() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     u64::try_from(now.as_micros()).unwrap()
 }
 
-each_adapter!(the_first_fenced_grant_creates_the_counter_from_the_clock);
-async fn the_first_fenced_grant_creates_the_counter_from_the_clock(adapter: Adapter) {
+each_adapter!(first_fenced_grant_seeds_counter_from_clock);
+async fn first_fenced_grant_seeds_counter_from_clock(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let name = resource("r");
@@ -61,17 +61,17 @@ async fn the_first_fenced_grant_creates_the_counter_from_the_clock(adapter: Adap
     assert_eq!((holder, counter), (Some(plain.fingerprint()), None));
     release(&node, "plain").await;
 
-    let before = micros();
-    let first = count(acquire_fenced(&node, "fenced", Fence::default()).await).get();
-    assert!((before..=micros() + 1).contains(&first), "{first}");
+    let before = now_micros();
+    let first = granted_fence(acquire_fenced(&node, "fenced", Fence::default()).await).get();
+    assert!((before..=now_micros() + 1).contains(&first), "{first}");
     assert_eq!(server.cmd::<u64>(&["GET", COUNTER]).unwrap(), first);
 }
 
-each_adapter!(a_fenced_acquire_is_one_command);
-async fn a_fenced_acquire_is_one_command(adapter: Adapter) {
+each_adapter!(fenced_acquire_is_one_command);
+async fn fenced_acquire_is_one_command(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    let theirs = count(acquire_fenced(&node, "theirs", Fence::default()).await);
+    let theirs = granted_fence(acquire_fenced(&node, "theirs", Fence::default()).await);
     let loaded = server.calls("eval").unwrap();
     let scripts = || server.calls("evalsha").unwrap();
     let before = scripts();
@@ -101,35 +101,35 @@ async fn a_fenced_acquire_is_one_command(adapter: Adapter) {
     assert_eq!(
         server.calls("eval").unwrap(),
         loaded,
-        "the script was loaded when it was first needed"
+        "the script should only be loaded on first use"
     );
 }
 
-each_adapter!(after_the_last_count_no_lock_is_granted);
-async fn after_the_last_count_no_lock_is_granted(adapter: Adapter) {
+each_adapter!(exhausted_fencing_counter_rejects_acquire);
+async fn exhausted_fencing_counter_rejects_acquire(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    let last = Fence::MAX.get();
+    let max = Fence::MAX.get();
     server
-        .cmd::<()>(&["SET", COUNTER, &(last - 3).to_string()])
+        .cmd::<()>(&["SET", COUNTER, &(max - 3).to_string()])
         .unwrap();
     for holder in ["a", "b"] {
         let before = server.cmd::<u64>(&["GET", COUNTER]).unwrap();
         assert_eq!(
-            count(acquire_fenced(&node, holder, Fence::default()).await).get(),
+            granted_fence(acquire_fenced(&node, holder, Fence::default()).await).get(),
             before + 1
         );
         release(&node, holder).await;
     }
     assert_eq!(
-        count(acquire_fenced(&node, "c", Fence::default()).await).get(),
-        last
+        granted_fence(acquire_fenced(&node, "c", Fence::default()).await).get(),
+        max
     );
     let raised = node
         .raise_fence(&resource("r"), &token("c"), Fence::MAX)
         .await
         .unwrap();
-    assert_eq!(count(raised), Fence::MAX);
+    assert_eq!(granted_fence(raised), Fence::MAX);
     release(&node, "c").await;
     let name = resource("r");
     let error = node
@@ -140,59 +140,59 @@ async fn after_the_last_count_no_lock_is_granted(adapter: Adapter) {
     assert_eq!(error.delivery(), Delivery::Refused);
     assert!(error.to_string().contains("reached its maximum"), "{error}");
     assert!(!exists(&server, "r"));
-    assert_eq!(server.cmd::<u64>(&["GET", COUNTER]).unwrap(), last);
+    assert_eq!(server.cmd::<u64>(&["GET", COUNTER]).unwrap(), max);
 }
 
-each_adapter!(a_counter_is_kept_for_its_retention);
-async fn a_counter_is_kept_for_its_retention(adapter: Adapter) {
+each_adapter!(fencing_counter_ttl_includes_retention_period);
+async fn fencing_counter_ttl_includes_retention_period(adapter: Adapter) {
     let server = Server::start().unwrap();
     let week = 7 * 24 * 3600 * 1000;
-    let by_default = adapter.node(&server);
-    acquire_fenced(&by_default, "a", Fence::default()).await;
+    let default_node = adapter.node(&server);
+    acquire_fenced(&default_node, "a", Fence::default()).await;
     assert!(has_ttl(&server, COUNTER, week + HOUR));
-    release(&by_default, "a").await;
+    release(&default_node, "a").await;
     let node = adapter
         .node(&server)
         .counter_retention(Duration::from_secs(1));
     acquire_fenced(&node, "b", Fence::default()).await;
     assert!(has_ttl(&server, COUNTER, HOUR + 1_000));
     // Even a refused request can extend how long the counter is kept.
-    acquire_fenced(&by_default, "c", Fence::default()).await;
+    acquire_fenced(&default_node, "c", Fence::default()).await;
     assert!(has_ttl(&server, COUNTER, week));
 }
 
-each_adapter!(invalid_counters_and_locks_are_errors_and_stay);
-async fn invalid_counters_and_locks_are_errors_and_stay(adapter: Adapter) {
+each_adapter!(malformed_counter_or_lock_is_rejected_without_writes);
+async fn malformed_counter_or_lock_is_rejected_without_writes(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let name = resource("r");
-    let ask = async || {
+    let acquire_error = async || {
         let hint = Fence::default();
         node.acquire_fenced(&name, &token("mine"), ttl(HOUR), hint)
             .await
             .unwrap_err()
     };
-    for odd in ["", "x", "1e3", "-5", "0x10", "1.5", " 7"] {
-        server.cmd::<()>(&["SET", COUNTER, odd]).unwrap();
-        let error = ask().await;
+    for malformed in ["", "x", "1e3", "-5", "0x10", "1.5", " 7"] {
+        server.cmd::<()>(&["SET", COUNTER, malformed]).unwrap();
+        let error = acquire_error().await;
         assert_eq!(
             (error.kind(), error.delivery()),
             (FailureKind::Rejected, Delivery::Refused)
         );
-        assert_eq!(server.cmd::<String>(&["GET", COUNTER]).unwrap(), odd);
+        assert_eq!(server.cmd::<String>(&["GET", COUNTER]).unwrap(), malformed);
     }
     server.cmd::<()>(&["DEL", COUNTER]).unwrap();
     server.cmd::<()>(&["RPUSH", COUNTER, "1"]).unwrap();
-    assert_eq!(ask().await.delivery(), Delivery::Refused);
+    assert_eq!(acquire_error().await.delivery(), Delivery::Refused);
     assert!(!exists(&server, "r"));
     server.cmd::<()>(&["DEL", COUNTER]).unwrap();
     server.cmd::<()>(&["RPUSH", "r", "mine"]).unwrap();
-    assert_eq!(ask().await.delivery(), Delivery::Refused);
+    assert_eq!(acquire_error().await.delivery(), Delivery::Refused);
     assert!(!exists(&server, COUNTER));
 }
 
-each_adapter!(a_full_server_grants_no_fenced_lock);
-async fn a_full_server_grants_no_fenced_lock(adapter: Adapter) {
+each_adapter!(fenced_acquire_fails_when_out_of_memory);
+async fn fenced_acquire_fails_when_out_of_memory(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     acquire_fenced(&node, "a", Fence::default()).await;
@@ -210,22 +210,22 @@ async fn a_full_server_grants_no_fenced_lock(adapter: Adapter) {
     release(&node, "a").await;
 }
 
-each_adapter!(fenced_locks_need_time_and_the_keys_of_counters);
-async fn fenced_locks_need_time_and_the_keys_of_counters(adapter: Adapter) {
+each_adapter!(fencing_requires_acl_for_time_and_counter_keys);
+async fn fencing_requires_acl_for_time_and_counter_keys(adapter: Adapter) {
     let keys = ["~r", "~redlocks:fence*"];
     let allowed = [
         "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+time",
     ];
-    let enough: Vec<_> = keys.into_iter().chain(allowed).collect();
-    let without = |left_out: &str| {
-        enough
+    let required: Vec<_> = keys.into_iter().chain(allowed).collect();
+    let without = |omitted: &str| {
+        required
             .iter()
             .copied()
-            .filter(|rule| *rule != left_out)
+            .filter(|rule| *rule != omitted)
             .collect::<Vec<_>>()
     };
     let server = Options::new()
-        .user("full", "secret", enough.clone())
+        .user("full", "secret", required.clone())
         .user("timeless", "secret", without("+time"))
         .user("keyless", "secret", without("~redlocks:fence*"))
         .start()

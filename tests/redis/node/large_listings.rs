@@ -1,4 +1,5 @@
-//! Listing and resetting thousands of locks.
+//! Verifies that listing and resetting thousands of locks neither blocks a real Redis server nor
+//! buffers all the results in the client.
 
 use std::{
     collections::BTreeMap,
@@ -23,10 +24,10 @@ use redlocks_tests::{
 
 use crate::support::{HOUR, create_locks, list_locks, resource, token};
 
-/// Returns how often the server has run each command since the last call, including commands within
+/// Returns how many times the server has run each command since the last call, including from
 /// scripts.
 ///
-/// Unlike times, these numbers do not depend on the load of the machine.
+/// Unlike timings, these counts don't depend on machine load.
 fn take_command_counts(server: &Server) -> BTreeMap<String, u64> {
     let info: String = server.cmd(&["INFO", "commandstats"]).unwrap();
     server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
@@ -37,7 +38,8 @@ fn take_command_counts(server: &Server) -> BTreeMap<String, u64> {
     info.lines().filter_map(count).collect()
 }
 
-/// Whether these commands are little work, however many keys the server has.
+/// Returns `true` if at most `limit` commands ran and none was `KEYS`, whose cost grows with the
+/// keyspace.
 fn is_bounded(commands: &BTreeMap<String, u64>, limit: u64) -> bool {
     !commands.contains_key("keys") && commands.values().sum::<u64>() <= limit
 }
@@ -48,7 +50,7 @@ each_adapter!(
     flavor = "multi_thread"
 );
 async fn listing_thousands_of_locks_does_not_block_the_server(adapter: Adapter) {
-    list_without_blocking(adapter, 20_000).await;
+    assert_listing_does_not_block(adapter, 20_000).await;
 }
 
 each_adapter!(
@@ -57,22 +59,22 @@ each_adapter!(
     flavor = "multi_thread"
 );
 async fn exhaustive_listing_a_hundred_thousand_locks_does_not_block_the_server(adapter: Adapter) {
-    list_without_blocking(adapter, 100_000).await;
+    assert_listing_does_not_block(adapter, 100_000).await;
 }
 
-async fn list_without_blocking(adapter: Adapter, locks: usize) {
+async fn assert_listing_does_not_block(adapter: Adapter, locks: usize) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     create_locks(&server, "job:", locks);
     create_locks(&server, "other:", 20_000);
     assert!(
         !is_bounded(&take_command_counts(&server), 1000),
-        "commands in scripts must count"
+        "commands run by scripts should be counted"
     );
     server.cmd::<()>(&["KEYS", "none"]).unwrap();
     assert!(
         !is_bounded(&take_command_counts(&server), 1000),
-        "`KEYS` reads all keys"
+        "`KEYS` should count as unbounded"
     );
 
     let mut found = BTreeMap::new();
@@ -103,7 +105,7 @@ async fn list_without_blocking(adapter: Adapter, locks: usize) {
     assert_eq!(found[&resource("job:77")], Some(token("t77")));
     assert!(
         pages >= (locks + 20_000) / 500,
-        "each of the {pages} pages reads too many keys"
+        "only {pages} pages, so each one scanned too many keys"
     );
 
     for (name, token) in found.iter().take(200) {
@@ -117,28 +119,28 @@ async fn list_without_blocking(adapter: Adapter, locks: usize) {
     assert_eq!(list_locks(&node, "job:").await.len(), locks - 200);
 }
 
-/// Counts pages and concurrent requests.
+/// A node wrapper that tracks page counts, page sizes and peak concurrency.
 #[derive(Clone, Debug)]
-struct Counted {
+struct CountingNode {
     node: AnyNode,
     pages: Arc<AtomicUsize>,
-    longest: Arc<AtomicUsize>,
-    calls: Arc<AtomicUsize>,
-    most_calls: Arc<AtomicUsize>,
+    max_page_len: Arc<AtomicUsize>,
+    in_flight: Arc<AtomicUsize>,
+    max_in_flight: Arc<AtomicUsize>,
 }
 
 #[async_trait]
-impl LockNode for Counted {
+impl LockNode for CountingNode {
     fn label(&self) -> &str {
         self.node.label()
     }
 
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
-        let now = self.calls.fetch_add(1, SeqCst) + 1;
-        self.most_calls.fetch_max(now, SeqCst);
-        let answer = self.node.call(request).await;
-        self.calls.fetch_sub(1, SeqCst);
-        answer
+        let in_flight = self.in_flight.fetch_add(1, SeqCst) + 1;
+        self.max_in_flight.fetch_max(in_flight, SeqCst);
+        let reply = self.node.call(request).await;
+        self.in_flight.fetch_sub(1, SeqCst);
+        reply
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
@@ -152,7 +154,7 @@ impl LockNode for Counted {
     async fn list(&self, prefix: &str, from: Option<&Cursor>) -> Result<LockPage, NodeError> {
         self.pages.fetch_add(1, SeqCst);
         let page = self.node.list(prefix, from).await?;
-        self.longest.fetch_max(page.locks.len(), SeqCst);
+        self.max_page_len.fetch_max(page.locks.len(), SeqCst);
         Ok(page)
     }
 
@@ -162,18 +164,19 @@ impl LockNode for Counted {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redlock_lists_thousands_of_locks_with_bounded_memory() {
-    list_with_bounded_memory(3_000).await;
+async fn redlock_lists_thousands_of_locks_with_bounded_memory() {
+    assert_listing_memory_is_bounded(3_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn exhaustive_a_redlock_lists_a_hundred_thousand_locks_with_bounded_memory() {
-    list_with_bounded_memory(100_000).await;
+async fn exhaustive_redlock_lists_a_hundred_thousand_locks_with_bounded_memory() {
+    assert_listing_memory_is_bounded(100_000).await;
 }
 
-/// `locks` is the number of locks on each of the two nodes.
-async fn list_with_bounded_memory(locks: usize) {
+/// Lists and resets `locks` locks on each of two nodes, asserting that page size and concurrency
+/// stay bounded.
+async fn assert_listing_memory_is_bounded(locks: usize) {
     let servers = Servers::start(2).unwrap();
     let mut nodes = Vec::new();
     for server in servers.iter() {
@@ -181,12 +184,12 @@ async fn list_with_bounded_memory(locks: usize) {
         server
             .cmd::<()>(&["SET", "other", "t", "PX", "3600000"])
             .unwrap();
-        nodes.push(Counted {
+        nodes.push(CountingNode {
             node: Adapter::REDIS_RS.open(&server.url()),
             pages: Arc::default(),
-            longest: Arc::default(),
-            calls: Arc::default(),
-            most_calls: Arc::default(),
+            max_page_len: Arc::default(),
+            in_flight: Arc::default(),
+            max_in_flight: Arc::default(),
         });
     }
     let redlock = Redlock::builder().nodes(nodes.clone());
@@ -199,7 +202,7 @@ async fn list_with_bounded_memory(locks: usize) {
     for _ in 0..10 {
         list.next().await.unwrap().unwrap();
     }
-    // Pages are requested when they are needed.
+    // Pages are fetched lazily.
     for node in &nodes {
         assert!(node.pages.load(SeqCst) <= 3, "{:?}", node.pages);
     }
@@ -213,24 +216,24 @@ async fn list_with_bounded_memory(locks: usize) {
     // Some locks may be listed twice.
     assert!(
         (2 * locks..=2 * locks + locks / 10).contains(&listed),
-        "{listed} were listed"
+        "listed {listed} locks"
     );
 
     let mut removed = redlock.reset_all("job:").unwrap();
     let mut count = 0;
-    while let Some(one) = removed.next().await {
-        one.unwrap();
+    while let Some(result) = removed.next().await {
+        result.unwrap();
         count += 1;
     }
     assert_eq!(count, 2 * locks);
     for (node, server) in nodes.iter().zip(servers.iter()) {
         assert_eq!(server.keys().unwrap(), ["other"]);
-        let longest = node.longest.load(SeqCst);
-        let most = node.most_calls.load(SeqCst);
+        let max_page_len = node.max_page_len.load(SeqCst);
+        let max_in_flight = node.max_in_flight.load(SeqCst);
         assert!(
-            longest < 500 && most <= 16,
-            "{longest} in a page, {most} calls at once"
+            max_page_len < 500 && max_in_flight <= 16,
+            "{max_page_len} locks in one page, {max_in_flight} concurrent calls"
         );
-        assert!(most > 1, "the requests are not concurrent");
+        assert!(max_in_flight > 1, "the requests should run concurrently");
     }
 }

@@ -1,4 +1,4 @@
-//! What a node does on a healthy server, with each client library.
+//! Verifies a single node's behavior against a healthy Redis server, with each client library.
 
 mod acl;
 mod admin;

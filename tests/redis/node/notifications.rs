@@ -1,4 +1,4 @@
-//! Notifications of releases.
+//! Verifies pub/sub release notifications against a real Redis server.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -14,18 +14,19 @@ use redlocks_tests::{
 use tokio::{runtime::Builder, time::timeout};
 
 use crate::support::{
-    HOUR, exists, grants_lock,
+    HOUR, exists, grants_lock, node_with_acl,
     notifications::{
         acquire_and_release, next, release_notification, subscribe, subscribed_connections,
     },
-    poll_and_drop, resource, token, ttl, until, user,
+    poll_and_drop, resource, token, ttl, until,
 };
 
-each_adapter!(resp3 a_failed_release_sends_no_notification);
-/// First the key has another type. Then the user can read and publish, but not delete.
-async fn a_failed_release_sends_no_notification(adapter: Adapter) {
+each_adapter!(resp3 failed_release_sends_no_notification);
+/// Covers two failures: a key of the wrong type, and a user who may read and publish but not
+/// delete.
+async fn failed_release_sends_no_notification(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let holder = user(adapter, &server, &["+@all", "allchannels"]);
+    let holder = node_with_acl(adapter, &server, &["+@all", "allchannels"]);
     let waiter = adapter.node(&server);
     let names = ["a", "b"].map(resource);
     let mut notifications = Vec::new();
@@ -57,26 +58,26 @@ async fn a_failed_release_sends_no_notification(adapter: Adapter) {
     assert_eq!(reply.unwrap_err().kind(), FailureKind::Misconfigured);
     for (notifications, name) in notifications.iter_mut().zip(["a", "b"]) {
         assert!(exists(&server, name));
-        // If a failed release had sent a notification, it would arrive before that of this release.
+        // Any notification from the failed releases would arrive ahead of this one.
         server.cmd::<()>(&["DEL", name]).unwrap();
         acquire_and_release(&waiter, name).await;
         assert_eq!(
             next(notifications).await,
             release_notification(name),
-            "there was an earlier notification"
+            "a failed release sent a notification"
         );
     }
 }
 
-each_adapter!(resp3 names_with_special_characters_have_their_own_notifications);
-async fn names_with_special_characters_have_their_own_notifications(adapter: Adapter) {
+each_adapter!(resp3 names_with_special_characters_get_separate_notifications);
+async fn names_with_special_characters_get_separate_notifications(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let names = [
         "r", "*", "?", "[r]", "{r}", "{r}s", "r}s{", "}", "{}", "{", "\\*", "r\r\n", "ä", ":{r}",
     ];
     let subscribed = names.map(|name| subscribe(&node, name));
-    let mut all: Vec<_> = join_all(subscribed)
+    let mut subscribers: Vec<_> = join_all(subscribed)
         .await
         .into_iter()
         .map(Result::unwrap)
@@ -84,7 +85,7 @@ async fn names_with_special_characters_have_their_own_notifications(adapter: Ada
     for name in names {
         acquire_and_release(&node, name).await;
     }
-    for (notifications, name) in all.iter_mut().zip(names) {
+    for (notifications, name) in subscribers.iter_mut().zip(names) {
         assert_eq!(
             next(notifications).await,
             release_notification(name),
@@ -92,7 +93,7 @@ async fn names_with_special_characters_have_their_own_notifications(adapter: Ada
         );
         assert!(
             notifications.next().now_or_never().is_none(),
-            "{name:?} has received another notification"
+            "{name:?} received an extra notification"
         );
     }
 }
@@ -105,12 +106,15 @@ async fn subscribers_share_one_connection(adapter: Adapter) {
     assert_eq!(subscribed_connections(&server), 0);
     let names: Vec<_> = (0..300).map(|number| format!("r{number}")).collect();
     let subscribed = join_all(names.iter().map(|name| subscribe(&node, name))).await;
-    let mut all: Vec<_> = subscribed.into_iter().map(Result::unwrap).collect();
+    let mut subscribers: Vec<_> = subscribed.into_iter().map(Result::unwrap).collect();
     assert_eq!(subscribed_connections(&server), 1);
     acquire_and_release(&node, "r299").await;
-    assert_eq!(next(&mut all[299]).await, release_notification("r299"));
-    let last = all.pop();
-    drop(all);
+    assert_eq!(
+        next(&mut subscribers[299]).await,
+        release_notification("r299")
+    );
+    let last = subscribers.pop();
+    drop(subscribers);
     let channels = || {
         server
             .cmd::<Vec<String>>(&["PUBSUB", "CHANNELS"])
@@ -124,13 +128,13 @@ async fn subscribers_share_one_connection(adapter: Adapter) {
         server.connections().unwrap().len() == 1
     })
     .await;
-    let mut again = subscribe(&node, "r").await.unwrap();
+    let mut resubscribed = subscribe(&node, "r").await.unwrap();
     acquire_and_release(&node, "r").await;
-    assert_eq!(next(&mut again).await, release_notification("r"));
+    assert_eq!(next(&mut resubscribed).await, release_notification("r"));
 }
 
-each_adapter!(resp3 locks_can_be_released_without_permission_to_publish);
-async fn locks_can_be_released_without_permission_to_publish(adapter: Adapter) {
+each_adapter!(resp3 release_works_without_acl_permission_to_publish);
+async fn release_works_without_acl_permission_to_publish(adapter: Adapter) {
     let server = Server::start().unwrap();
     let needed = [
         "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha",
@@ -141,9 +145,9 @@ async fn locks_can_be_released_without_permission_to_publish(adapter: Adapter) {
         &["+publish", "resetchannels", "&other:*"],
     ];
     let listener = adapter.node(&server);
-    let _notices = subscribe(&listener, "r").await.unwrap();
+    let _notifications = subscribe(&listener, "r").await.unwrap();
     for rules in cases {
-        let node = user(adapter, &server, &[&needed, rules].concat());
+        let node = node_with_acl(adapter, &server, &[&needed, rules].concat());
         acquire_and_release(&node, "r").await;
         assert!(!exists(&server, "r"), "{rules:?}");
         let error = subscribe(&node, "r").await.err().unwrap();
@@ -155,18 +159,18 @@ async fn locks_can_be_released_without_permission_to_publish(adapter: Adapter) {
     }
 }
 
-each_adapter!(resp3 the_documented_permissions_are_sufficient);
-async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
+each_adapter!(resp3 documented_acl_allows_notifications);
+async fn documented_acl_allows_notifications(adapter: Adapter) {
     let server = Server::start().unwrap();
     let rules = [
         "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+ping",
     ];
-    let more = ["+publish", "+subscribe", "+unsubscribe", "&redlocks:*"];
+    let pubsub = ["+publish", "+subscribe", "+unsubscribe", "&redlocks:*"];
     let queue = ["+exists", "+zadd", "+zrem", "+zrange", "+zcard"];
-    let node = user(
+    let node = node_with_acl(
         adapter,
         &server,
-        &[&rules[..], &["resetchannels"], &more, &queue].concat(),
+        &[&rules[..], &["resetchannels"], &pubsub, &queue].concat(),
     );
     let mut notifications = subscribe(&node, "r").await.unwrap();
     acquire_and_release(&node, "r").await;
@@ -178,8 +182,8 @@ async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
     .await;
 }
 
-each_adapter!(resp3 a_slow_subscriber_loses_notifications_and_delays_no_other);
-async fn a_slow_subscriber_loses_notifications_and_delays_no_other(adapter: Adapter) {
+each_adapter!(resp3 slow_subscriber_drops_old_notifications_without_blocking_others);
+async fn slow_subscriber_drops_old_notifications_without_blocking_others(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let mut slow = subscribe(&node, "r").await.unwrap();
@@ -190,17 +194,21 @@ async fn a_slow_subscriber_loses_notifications_and_delays_no_other(adapter: Adap
     acquire_and_release(&node, "r").await;
     acquire_and_release(&node, "end").await;
     assert_eq!(next(&mut end).await, release_notification("end"));
-    let kept: Vec<_> = std::iter::from_fn(|| slow.next().now_or_never().flatten()).collect();
-    assert!(kept.len() < 100, "{} are kept", kept.len());
+    let buffered: Vec<_> = std::iter::from_fn(|| slow.next().now_or_never().flatten()).collect();
+    assert!(
+        buffered.len() < 100,
+        "buffered {} notifications",
+        buffered.len()
+    );
     assert_eq!(
-        kept.last().copied(),
+        buffered.last().copied(),
         release_notification("r"),
-        "the newest one is kept"
+        "the newest notification should be kept"
     );
 }
 
-each_adapter!(resp3 a_subscription_can_be_dropped_at_any_poll);
-async fn a_subscription_can_be_dropped_at_any_poll(adapter: Adapter) {
+each_adapter!(resp3 subscribe_is_cancel_safe_at_every_poll);
+async fn subscribe_is_cancel_safe_at_every_poll(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     for polls in 0..10_000 {
@@ -218,8 +226,8 @@ async fn a_subscription_can_be_dropped_at_any_poll(adapter: Adapter) {
     assert_eq!(next(&mut notifications).await, release_notification("r"));
 }
 
-each_adapter!(sync resp3 subscriptions_end_with_their_runtime_and_can_be_renewed_on_another);
-fn subscriptions_end_with_their_runtime_and_can_be_renewed_on_another(adapter: Adapter) {
+each_adapter!(sync resp3 resubscribing_works_after_owning_runtime_shuts_down);
+fn resubscribing_works_after_owning_runtime_shuts_down(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let build = || {
@@ -241,18 +249,18 @@ fn subscriptions_end_with_their_runtime_and_can_be_renewed_on_another(adapter: A
             subscribed_connections(&server) == 0
         })
         .await;
-        let mut renewed = subscribe(&node, "r").await.unwrap();
+        let mut resubscribed = subscribe(&node, "r").await.unwrap();
         acquire_and_release(&node, "r").await;
-        assert_eq!(next(&mut renewed).await, release_notification("r"));
+        assert_eq!(next(&mut resubscribed).await, release_notification("r"));
     });
 }
 
-each_adapter!(resp3 no_notification_is_lost_while_others_subscribe_and_leave, flavor = "multi_thread", worker_threads = 2);
-async fn no_notification_is_lost_while_others_subscribe_and_leave(adapter: Adapter) {
+each_adapter!(resp3 no_notification_is_lost_under_subscriber_churn, flavor = "multi_thread", worker_threads = 2);
+async fn no_notification_is_lost_under_subscriber_churn(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let names: HashSet<_> = (0..4).map(|number| format!("r{number}")).collect();
-    let one = |name: String| {
+    let subscriber = |name: String| {
         let node = &node;
         async move {
             for round in 0..50_u64 {
@@ -265,26 +273,26 @@ async fn no_notification_is_lost_while_others_subscribe_and_leave(adapter: Adapt
             }
         }
     };
-    let all = names
+    let subscribers = names
         .iter()
-        .flat_map(|name| (0..4).map(|_| one(name.clone())));
-    timeout(TEST_TIMEOUT, join_all(all)).await.unwrap();
+        .flat_map(|name| (0..4).map(|_| subscriber(name.clone())));
+    timeout(TEST_TIMEOUT, join_all(subscribers)).await.unwrap();
     until(TEST_TIMEOUT, || async {
         subscribed_connections(&server) == 0
     })
     .await;
 }
 
-each_adapter!(resp3 without_permission_to_unsubscribe_other_subscriptions_continue);
-async fn without_permission_to_unsubscribe_other_subscriptions_continue(adapter: Adapter) {
+each_adapter!(resp3 acl_denying_unsubscribe_does_not_affect_other_subscriptions);
+async fn acl_denying_unsubscribe_does_not_affect_other_subscriptions(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = user(adapter, &server, &["+@all", "-unsubscribe", "allchannels"]);
-    let mut stays = subscribe(&node, "stays").await.unwrap();
+    let node = node_with_acl(adapter, &server, &["+@all", "-unsubscribe", "allchannels"]);
+    let mut remaining = subscribe(&node, "stays").await.unwrap();
     drop(subscribe(&node, "leaves").await.unwrap());
     // Once this subscription is confirmed, the server has already rejected the `UNSUBSCRIBE`.
     let _later = subscribe(&node, "later").await.unwrap();
     acquire_and_release(&node, "stays").await;
-    assert_eq!(next(&mut stays).await, release_notification("stays"));
+    assert_eq!(next(&mut remaining).await, release_notification("stays"));
 }
 
 each_adapter!(resp3 notifications_are_received_over_a_unix_socket);
@@ -304,15 +312,15 @@ async fn notifications_are_received_over_a_unix_socket(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "slow"]
-    a_subscriber_renews_its_flag_and_ends_if_it_cannot
+    subscription_renews_its_flag_and_closes_if_renewal_fails
 );
-async fn a_subscriber_renews_its_flag_and_ends_if_it_cannot(adapter: Adapter) {
+async fn subscription_renews_its_flag_and_closes_if_renewal_fails(adapter: Adapter) {
     const FLAG: &str = "redlocks:queue:{r}#redlocks:watched";
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let stream = node.subscribe_to(&resource("r"), None).await.unwrap();
     assert!(server.cmd::<bool>(&["DEL", FLAG]).unwrap());
-    // Meanwhile, the stream is not polled.
+    // The flag must be renewed even though nothing polls the stream.
     until(TEST_TIMEOUT, async || {
         (1..=10_000).contains(&server.cmd::<i64>(&["PTTL", FLAG]).unwrap())
     })
@@ -323,9 +331,9 @@ async fn a_subscriber_renews_its_flag_and_ends_if_it_cannot(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "slow"]
-    the_flag_of_a_dropped_subscription_expires
+    subscriber_flag_expires_after_drop
 );
-async fn the_flag_of_a_dropped_subscription_expires(adapter: Adapter) {
+async fn subscriber_flag_expires_after_drop(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let keys = || server.cmd::<u64>(&["DBSIZE"]).unwrap();

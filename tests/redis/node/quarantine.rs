@@ -1,4 +1,5 @@
-//! Servers that may have lost locks.
+//! Verifies that the restart quarantine stops a real Redis server from granting locks while it may
+//! have lost some that are still held.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ use crate::support::{HOUR, exists, has_ttl, resource, token, ttl, until};
 
 const EPOCH: &str = "redlocks:epoch";
 
-/// A node with a quarantine that does not end during a test.
+/// Returns a node whose quarantine outlasts the test.
 fn with_quarantine(adapter: Adapter, server: &Server) -> AnyNode {
     adapter
         .node(server)
@@ -26,7 +27,7 @@ fn with_quarantine(adapter: Adapter, server: &Server) -> AnyNode {
         .unwrap()
 }
 
-/// A node with a quarantine of about two seconds.
+/// Returns a node whose quarantine lasts about two seconds.
 fn with_short_quarantine(adapter: Adapter, server: &Server) -> AnyNode {
     adapter
         .node(server)
@@ -34,13 +35,13 @@ fn with_short_quarantine(adapter: Adapter, server: &Server) -> AnyNode {
         .unwrap()
 }
 
-/// A node with a quarantine that has ended.
+/// Returns a node whose quarantine has already elapsed.
 fn after_quarantine(adapter: Adapter, server: &Server) -> AnyNode {
     end_quarantine(server);
     with_quarantine(adapter, server)
 }
 
-/// Ends the quarantine by recording that the server has been running for a day.
+/// Ends the quarantine by backdating the server's epoch by a day.
 fn end_quarantine(server: &Server) {
     let info: String = server.cmd(&["INFO", "server"]).unwrap();
     let id = info
@@ -52,23 +53,23 @@ fn end_quarantine(server: &Server) {
     server.cmd::<()>(&["SET", EPOCH, &epoch]).unwrap();
 }
 
-async fn takes(node: &AnyNode, name: &str) -> Result<Vote, NodeError> {
+async fn try_acquire(node: &AnyNode, name: &str) -> Result<Vote, NodeError> {
     node.acquire(&resource(name), &token("mine"), ttl(HOUR))
         .await
 }
 
 fn is_quarantined(error: &NodeError) -> bool {
-    let left = error.quarantine().unwrap_or_default();
-    error.kind() == FailureKind::Quarantined && left > Duration::ZERO
+    let remaining = error.quarantine().unwrap_or_default();
+    error.kind() == FailureKind::Quarantined && remaining > Duration::ZERO
 }
 
-/// Whether the quarantine has started within the last minute.
-fn has_just_begun(error: &NodeError) -> bool {
+/// Returns `true` if the quarantine started within the last minute.
+fn started_recently(error: &NodeError) -> bool {
     error.quarantine().unwrap() > Duration::from_millis(HOUR) - TEST_TIMEOUT
 }
 
-each_adapter!(a_reservation_cannot_be_claimed_in_quarantine);
-async fn a_reservation_cannot_be_claimed_in_quarantine(adapter: Adapter) {
+each_adapter!(reservation_cannot_be_claimed_during_quarantine);
+async fn reservation_cannot_be_claimed_during_quarantine(adapter: Adapter) {
     let server = Server::start().unwrap();
     let ticket = Ticket::after(0, 0, Duration::from_secs(60));
     server
@@ -94,32 +95,35 @@ async fn a_reservation_cannot_be_claimed_in_quarantine(adapter: Adapter) {
     );
 }
 
-each_adapter!(a_new_server_is_in_quarantine);
-async fn a_new_server_is_in_quarantine(adapter: Adapter) {
+each_adapter!(new_server_is_quarantined);
+async fn new_server_is_quarantined(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = with_quarantine(adapter, &server);
-    let error = takes(&node, "r").await.unwrap_err();
-    assert!(is_quarantined(&error) && has_just_begun(&error), "{error}");
+    let error = try_acquire(&node, "r").await.unwrap_err();
+    assert!(
+        is_quarantined(&error) && started_recently(&error),
+        "{error}"
+    );
     assert_eq!(error.delivery(), Delivery::Refused);
     let name = resource("r");
     let mine = token("mine");
-    let counted = node
+    let fenced = node
         .acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
         .await;
-    assert!(is_quarantined(&counted.unwrap_err()));
+    assert!(is_quarantined(&fenced.unwrap_err()));
     assert!(!exists(&server, "r"));
-    // The quarantine is the same for all nodes.
-    let left = with_quarantine(adapter, &server)
+    // A second node sees the same quarantine instead of starting its own.
+    let remaining = with_quarantine(adapter, &server)
         .check()
         .await
         .unwrap_err()
         .quarantine()
         .unwrap();
-    assert!(left <= error.quarantine().unwrap());
+    assert!(remaining <= error.quarantine().unwrap());
 }
 
-each_adapter!(a_server_votes_after_its_quarantine);
-async fn a_server_votes_after_its_quarantine(adapter: Adapter) {
+each_adapter!(server_votes_after_quarantine_elapses);
+async fn server_votes_after_quarantine_elapses(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = with_short_quarantine(adapter, &server);
     let other = with_short_quarantine(adapter, &server);
@@ -128,26 +132,26 @@ async fn a_server_votes_after_its_quarantine(adapter: Adapter) {
     let start = Instant::now();
     let error = node.acquire(&name, &mine, ttl(900)).await.unwrap_err();
     assert!(is_quarantined(&error), "{error}");
-    let left = error.quarantine().unwrap();
+    let remaining = error.quarantine().unwrap();
     until(TEST_TIMEOUT, async || {
         node.acquire(&name, &mine, ttl(900)).await.is_ok()
     })
     .await;
-    // The clocks of the server and the client count whole milliseconds.
-    let waited = start.elapsed();
-    let reading = Duration::from_millis(5);
+    // Allow for rounding, since the server and the client both count whole milliseconds.
+    let elapsed = start.elapsed();
+    let tolerance = Duration::from_millis(5);
     assert!(
-        waited + reading >= left && waited >= Duration::from_millis(900),
-        "{waited:?} {left:?}"
+        elapsed + tolerance >= remaining && elapsed >= Duration::from_millis(900),
+        "{elapsed:?} {remaining:?}"
     );
     until(TEST_TIMEOUT, async || other.check().await.is_ok()).await;
 }
 
-each_adapter!(a_restart_an_emptied_and_a_replaced_server_start_a_quarantine);
-async fn a_restart_an_emptied_and_a_replaced_server_start_a_quarantine(adapter: Adapter) {
+each_adapter!(restart_flush_or_server_replacement_starts_quarantine);
+async fn restart_flush_or_server_replacement_starts_quarantine(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     assert!(
-        takes(&after_quarantine(adapter, &server), "ended")
+        try_acquire(&after_quarantine(adapter, &server), "ended")
             .await
             .is_ok()
     );
@@ -155,44 +159,46 @@ async fn a_restart_an_emptied_and_a_replaced_server_start_a_quarantine(adapter: 
     assert_eq!(
         server.cmd::<String>(&["GET", "ended"]).unwrap(),
         "mine",
-        "the plain wire format"
+        "the value should be the bare token"
     );
 
     let node = after_quarantine(adapter, &server);
     server.cmd::<()>(&["FLUSHALL"]).unwrap();
-    assert!(is_quarantined(&takes(&node, "emptied").await.unwrap_err()));
+    assert!(is_quarantined(
+        &try_acquire(&node, "emptied").await.unwrap_err()
+    ));
 
     let node = after_quarantine(adapter, &server);
     let epoch: String = server.cmd(&["GET", EPOCH]).unwrap();
-    let another = format!(
+    let other_epoch = format!(
         "{}{}",
         if epoch.starts_with('0') { "1" } else { "0" },
         &epoch[1..]
     );
-    server.cmd::<()>(&["SET", EPOCH, &another]).unwrap();
-    let error = takes(&node, "promoted").await.unwrap_err();
-    assert!(has_just_begun(&error), "{error}");
+    server.cmd::<()>(&["SET", EPOCH, &other_epoch]).unwrap();
+    let error = try_acquire(&node, "promoted").await.unwrap_err();
+    assert!(started_recently(&error), "{error}");
 
     let node = after_quarantine(adapter, &server);
-    assert!(takes(&node, "before").await.is_ok());
+    assert!(try_acquire(&node, "before").await.is_ok());
     server.restart().unwrap();
-    // The restart starts a quarantine for existing nodes and for new ones.
+    // The quarantine applies to existing nodes as well as new ones.
     until(TEST_TIMEOUT, || async {
-        takes(&node, "r")
+        try_acquire(&node, "r")
             .await
             .is_err_and(|error| error.kind() == FailureKind::Quarantined)
     })
     .await;
     assert!(is_quarantined(
-        &takes(&with_quarantine(adapter, &server), "r")
+        &try_acquire(&with_quarantine(adapter, &server), "r")
             .await
             .unwrap_err()
     ));
     assert!(server.keys().unwrap().iter().all(|key| key == EPOCH));
 }
 
-each_adapter!(a_clock_that_was_set_back_starts_a_new_quarantine);
-async fn a_clock_that_was_set_back_starts_a_new_quarantine(adapter: Adapter) {
+each_adapter!(backward_clock_jump_restarts_quarantine);
+async fn backward_clock_jump_restarts_quarantine(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = after_quarantine(adapter, &server);
     let epoch: String = server.cmd(&["GET", EPOCH]).unwrap();
@@ -201,20 +207,20 @@ async fn a_clock_that_was_set_back_starts_a_new_quarantine(adapter: Adapter) {
     server
         .cmd::<()>(&["SET", EPOCH, &format!("{id} {later}")])
         .unwrap();
-    assert!(is_quarantined(&takes(&node, "r").await.unwrap_err()));
+    assert!(is_quarantined(&try_acquire(&node, "r").await.unwrap_err()));
 }
 
-each_adapter!(during_a_quarantine_locks_can_be_extended_and_released);
-async fn during_a_quarantine_locks_can_be_extended_and_released(adapter: Adapter) {
+each_adapter!(extend_and_release_work_during_quarantine);
+async fn extend_and_release_work_during_quarantine(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = with_quarantine(adapter, &server);
     let name = resource("r");
     server
         .cmd::<()>(&["SET", "r", "theirs", "PX", "600000"])
         .unwrap();
-    // Existing locks are reported.
+    // A quarantined server still reports existing holders.
     assert!(matches!(
-        takes(&node, "r").await.unwrap(),
+        try_acquire(&node, "r").await.unwrap(),
         Vote::Refused(Refusal::HeldByAnother {
             holder: Some(_),
             ..
@@ -223,9 +229,13 @@ async fn during_a_quarantine_locks_can_be_extended_and_released(adapter: Adapter
     server
         .cmd::<()>(&["SET", "r", "mine", "PX", "500000"])
         .unwrap();
-    let error = takes(&node, "r").await.unwrap_err();
+    let error = try_acquire(&node, "r").await.unwrap_err();
     assert!(is_quarantined(&error));
-    assert_eq!(error.delivery(), Delivery::Unknown, "the key exists");
+    assert_eq!(
+        error.delivery(),
+        Delivery::Unknown,
+        "the key already holds our token"
+    );
     server
         .cmd::<()>(&["SET", "r", "mine", "PX", "600000"])
         .unwrap();
@@ -239,8 +249,8 @@ async fn during_a_quarantine_locks_can_be_extended_and_released(adapter: Adapter
     );
 }
 
-each_adapter!(a_ttl_longer_than_the_quarantine_is_rejected);
-async fn a_ttl_longer_than_the_quarantine_is_rejected(adapter: Adapter) {
+each_adapter!(ttl_above_quarantine_max_is_rejected);
+async fn ttl_above_quarantine_max_is_rejected(adapter: Adapter) {
     let server = Server::start().unwrap();
     end_quarantine(&server);
     let node = with_short_quarantine(adapter, &server);
@@ -274,12 +284,12 @@ async fn a_ttl_longer_than_the_quarantine_is_rejected(adapter: Adapter) {
     assert!(node.acquire(&name, &mine, ttl(900)).await.is_ok());
 }
 
-each_adapter!(fenced_locks_work_with_a_quarantine);
-async fn fenced_locks_work_with_a_quarantine(adapter: Adapter) {
+each_adapter!(fencing_works_after_quarantine);
+async fn fencing_works_after_quarantine(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = after_quarantine(adapter, &server);
     let name = resource("r");
-    let count = async |holder| match node
+    let acquire_fence = async |holder| match node
         .acquire_fenced(&name, &token(holder), ttl(HOUR), Fence::default())
         .await
         .unwrap()
@@ -287,13 +297,13 @@ async fn fenced_locks_work_with_a_quarantine(adapter: Adapter) {
         Vote::Granted { counter, .. } => counter.unwrap().get(),
         other => panic!("{other:?}"),
     };
-    let first = count("a").await;
+    let first = acquire_fence("a").await;
     node.release(&name, &token("a")).await.unwrap();
-    assert!(count("b").await > first);
+    assert!(acquire_fence("b").await > first);
 }
 
-each_adapter!(a_quarantine_needs_permission_for_info);
-async fn a_quarantine_needs_permission_for_info(adapter: Adapter) {
+each_adapter!(quarantine_requires_acl_permission_for_info);
+async fn quarantine_requires_acl_permission_for_info(adapter: Adapter) {
     let rules = ["~*", "&*", "+@all", "-@dangerous"];
     let server = Options::new()
         .user("poor", "secret", rules)
@@ -303,14 +313,14 @@ async fn a_quarantine_needs_permission_for_info(adapter: Adapter) {
     let url = server.url_for("poor").unwrap();
     let node = adapter.open(&url);
     node.check().await.unwrap();
-    assert!(takes(&node, "trusted").await.is_ok());
+    assert!(try_acquire(&node, "trusted").await.is_ok());
     let node = node
         .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) })
         .unwrap();
     for _ in 0..2 {
         let errors = [
             node.check().await.unwrap_err(),
-            takes(&node, "r").await.unwrap_err(),
+            try_acquire(&node, "r").await.unwrap_err(),
             node.acquire_fenced(&resource("r"), &token("mine"), ttl(HOUR), Fence::default())
                 .await
                 .unwrap_err(),

@@ -1,4 +1,5 @@
-//! A node that is used from several tokio runtimes, or from none.
+//! Verifies using a node from several Tokio runtimes, or outside any runtime, against a real Redis
+//! server.
 
 use std::{thread, time::Duration};
 
@@ -13,20 +14,20 @@ fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-each_adapter!(sync a_node_reconnects_after_its_runtime_has_ended);
-fn a_node_reconnects_after_its_runtime_has_ended(adapter: Adapter) {
+each_adapter!(sync node_reconnects_after_runtime_shutdown);
+fn node_reconnects_after_runtime_shutdown(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     for _ in 0..3 {
         assert!(
             runtime().block_on(grants_lock(&node)),
-            "the node does not vote in a new runtime"
+            "the node should grant locks on a new runtime"
         );
     }
 }
 
-each_adapter!(sync running_runtimes_share_one_connection);
-fn running_runtimes_share_one_connection(adapter: Adapter) {
+each_adapter!(sync concurrent_runtimes_share_one_connection);
+fn concurrent_runtimes_share_one_connection(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let build = |_| {
@@ -38,9 +39,9 @@ fn running_runtimes_share_one_connection(adapter: Adapter) {
     };
     let runtimes = [0; 4].map(build);
     thread::scope(|scope| {
-        for (number, runtime) in runtimes.iter().enumerate() {
+        for (index, runtime) in runtimes.iter().enumerate() {
             let node = &node;
-            let name = resource(&format!("r{number}"));
+            let name = resource(&format!("r{index}"));
             let mine = token("mine");
             scope.spawn(move || {
                 runtime.block_on(async {
@@ -56,8 +57,8 @@ fn running_runtimes_share_one_connection(adapter: Adapter) {
     assert_eq!(server.connections().unwrap().len(), 1);
 }
 
-each_adapter!(sync without_a_runtime_requests_fail);
-fn without_a_runtime_requests_fail(adapter: Adapter) {
+each_adapter!(sync requests_fail_outside_a_runtime);
+fn requests_fail_outside_a_runtime(adapter: Adapter) {
     let server = Server::start().unwrap();
     let new = adapter.node(&server);
     let used = adapter.node(&server);
@@ -70,8 +71,8 @@ fn without_a_runtime_requests_fail(adapter: Adapter) {
     }
 }
 
-each_adapter!(sync a_runtime_that_ends_while_connecting_delays_no_other);
-fn a_runtime_that_ends_while_connecting_delays_no_other(adapter: Adapter) {
+each_adapter!(sync runtime_shutdown_while_connecting_does_not_block_other_runtimes);
+fn runtime_shutdown_while_connecting_does_not_block_other_runtimes(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let first = runtime();
@@ -83,8 +84,8 @@ fn a_runtime_that_ends_while_connecting_delays_no_other(adapter: Adapter) {
     assert!(runtime().block_on(grants_lock(&node)));
 }
 
-each_adapter!(sync a_request_fails_while_the_runtime_that_connects_is_not_running);
-fn a_request_fails_while_the_runtime_that_connects_is_not_running(adapter: Adapter) {
+each_adapter!(sync request_fails_if_connecting_runtime_is_not_running);
+fn request_fails_if_connecting_runtime_is_not_running(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter
         .node(&server)
@@ -92,15 +93,15 @@ fn a_request_fails_while_the_runtime_that_connects_is_not_running(adapter: Adapt
     let name = resource("r");
     let idle = runtime();
     {
-        let _inside = idle.enter();
+        let _enter = idle.enter();
         assert!(futures::FutureExt::now_or_never(node.inspect(&name)).is_none());
     }
     let error = runtime().block_on(node.inspect(&name)).unwrap_err();
     assert!(error.to_string().ends_with("is not running"), "{error}");
 }
 
-each_adapter!(sync without_a_runtime_subscribing_fails);
-fn without_a_runtime_subscribing_fails(adapter: Adapter) {
+each_adapter!(sync subscribe_fails_outside_a_runtime);
+fn subscribe_fails_outside_a_runtime(adapter: Adapter) {
     let node = adapter.try_open("redis://127.0.0.1:1").unwrap();
     let name = resource("r");
     let subscribed = node.subscribe_to(&name, None);

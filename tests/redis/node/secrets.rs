@@ -1,4 +1,5 @@
-//! Passwords and tokens are not shown.
+//! Verifies that passwords and tokens never leak into errors or `Debug` output, using a real Redis
+//! server and a fake one that echoes command arguments.
 
 use std::error::Error;
 
@@ -20,14 +21,14 @@ const SECRET: &str = "pa%2Fs3%40w0rd%3A%23";
 
 const DECODED: &str = "pa/s3@w0rd:#";
 
-fn hidden(text: &str) {
+fn assert_no_secrets(text: &str) {
     for secret in [SECRET, DECODED, "w0rd"] {
         assert!(!text.contains(secret), "{text}");
     }
 }
 
-/// All representations of an error and its sources.
-fn shown(error: &dyn Error) -> String {
+/// Returns the `Display` and `Debug` output of an error and all its sources.
+fn format_error_chain(error: &dyn Error) -> String {
     let mut text = format!("{error} {error:?} {error:#?}");
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -37,8 +38,8 @@ fn shown(error: &dyn Error) -> String {
     text
 }
 
-/// A node from settings of the client library, with this password.
-fn configured(adapter: Adapter, server: &Server, password: &str) -> AnyNode {
+/// Returns a node that gets `password` from the client library's configuration rather than a URL.
+fn node_from_config(adapter: Adapter, server: &Server, password: &str) -> AnyNode {
     with_test_timeouts(match adapter {
         Adapter::RedisRs(_) => {
             let url = format!("redis://127.0.0.1:{}", server.port());
@@ -53,8 +54,8 @@ fn configured(adapter: Adapter, server: &Server, password: &str) -> AnyNode {
     })
 }
 
-each_adapter!(errors_and_debug_output_do_not_show_the_password);
-async fn errors_and_debug_output_do_not_show_the_password(adapter: Adapter) {
+each_adapter!(errors_and_debug_output_redact_password);
+async fn errors_and_debug_output_redact_password(adapter: Adapter) {
     let mut server = Options::new().password(DECODED).start().unwrap();
     let port = server.port();
     let other = "wrongw0rd";
@@ -63,31 +64,37 @@ async fn errors_and_debug_output_do_not_show_the_password(adapter: Adapter) {
     let nodes = [
         adapter.open(&right),
         adapter.open(&wrong),
-        configured(adapter, &server, DECODED),
+        node_from_config(adapter, &server, DECODED),
     ];
     assert!(grants_lock(&nodes[0]).await && grants_lock(&nodes[2]).await);
-    hidden(&shown(&nodes[1].inspect(&resource("r")).await.unwrap_err()));
+    assert_no_secrets(&format_error_chain(
+        &nodes[1].inspect(&resource("r")).await.unwrap_err(),
+    ));
     server.kill();
     for node in &nodes {
         assert_eq!(node.label(), format!("127.0.0.1:{port}"));
-        hidden(&format!("{node:?} {node:#?}"));
+        assert_no_secrets(&format!("{node:?} {node:#?}"));
         // The connection may not have been closed yet.
-        hidden(&shown(&node.inspect(&resource("r")).await.unwrap_err()));
+        assert_no_secrets(&format_error_chain(
+            &node.inspect(&resource("r")).await.unwrap_err(),
+        ));
     }
 }
 
-each_adapter!(a_server_that_repeats_the_login_does_not_reveal_it);
-async fn a_server_that_repeats_the_login_does_not_reveal_it(adapter: Adapter) {
+each_adapter!(credentials_echoed_in_auth_error_are_redacted);
+async fn credentials_echoed_in_auth_error_are_redacted(adapter: Adapter) {
     let server = Options::new().password("w0rd").start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
-    for answer in [FakeReply::QuotedArguments, FakeReply::PlainArguments] {
+    for reply in [FakeReply::QuotedArguments, FakeReply::PlainArguments] {
         for command in ["AUTH", "HELLO"] {
-            fake.set_reply(command, answer);
+            fake.set_reply(command, reply);
         }
         for protocol in ["resp2", "resp3"] {
             let node = adapter.open(&format!("{}?protocol={protocol}", fake.url()));
-            hidden(&shown(&node.inspect(&resource("r")).await.unwrap_err()));
-            hidden(&shown(
+            assert_no_secrets(&format_error_chain(
+                &node.inspect(&resource("r")).await.unwrap_err(),
+            ));
+            assert_no_secrets(&format_error_chain(
                 &node.subscribe_to(&resource("r"), None).await.err().unwrap(),
             ));
         }
@@ -95,10 +102,10 @@ async fn a_server_that_repeats_the_login_does_not_reveal_it(adapter: Adapter) {
 }
 
 #[test]
-fn an_invalid_url_is_not_shown() {
+fn invalid_url_error_does_not_leak_password() {
     let urls = ["redis://a".to_owned(), format!("redis://:{DECODED}@h")];
     let error = RedisNode::open_all(&urls).unwrap_err();
-    hidden(&shown(&error));
+    assert_no_secrets(&format_error_chain(&error));
     assert!(
         error.to_string().starts_with("URL 2: not a valid URL"),
         "{error}"
@@ -109,8 +116,8 @@ fn an_invalid_url_is_not_shown() {
     );
 }
 
-each_adapter!(errors_never_show_a_token);
-async fn errors_never_show_a_token(adapter: Adapter) {
+each_adapter!(token_echoed_in_error_is_redacted);
+async fn token_echoed_in_error_is_redacted(adapter: Adapter) {
     let server = Server::start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
     let node = adapter.open(&fake.url());
@@ -120,12 +127,12 @@ async fn errors_never_show_a_token(adapter: Adapter) {
         node.acquire(&name, &secret, ttl(HOUR)).await.unwrap(),
         Vote::granted()
     );
-    for (answer, beginning) in [
+    for (reply, expected) in [
         (FakeReply::QuotedArguments, "unknown command"),
         (FakeReply::PlainArguments, "cannot run"),
     ] {
         for command in ["SET", "EVAL", "EVALSHA"] {
-            fake.set_reply(command, answer);
+            fake.set_reply(command, reply);
         }
         for error in [
             node.acquire(&name, &secret, ttl(HOUR)).await.unwrap_err(),
@@ -135,7 +142,7 @@ async fn errors_never_show_a_token(adapter: Adapter) {
             node.extend(&name, &secret, ttl(HOUR)).await.unwrap_err(),
             node.release(&name, &secret).await.unwrap_err(),
         ] {
-            assert!(error.to_string().contains(beginning), "{error}");
+            assert!(error.to_string().contains(expected), "{error}");
             assert!(!format!("{error} {error:?}").contains("secret"), "{error}");
         }
     }

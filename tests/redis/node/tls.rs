@@ -1,4 +1,5 @@
-//! `rediss://`, with certificates that are created for the test.
+//! Verifies `rediss://` connections to a real Redis server, using certificates generated for each
+//! test.
 
 use futures::StreamExt;
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode};
@@ -8,8 +9,8 @@ use tokio::time::timeout;
 
 use crate::support::{RECOVERY_TIMEOUT, grants_lock, resource, until};
 
-each_adapter!(an_untrusted_certificate_is_an_error);
-async fn an_untrusted_certificate_is_an_error(adapter: Adapter) {
+each_adapter!(untrusted_tls_certificate_is_rejected);
+async fn untrusted_tls_certificate_is_rejected(adapter: Adapter) {
     let server = Options::new().tls().start().unwrap();
     let error = adapter
         .open(&server.url())
@@ -24,8 +25,8 @@ async fn an_untrusted_certificate_is_an_error(adapter: Adapter) {
     );
 }
 
-each_adapter!(a_node_with_tls_votes_and_receives_notifications_also_after_a_restart);
-async fn a_node_with_tls_votes_and_receives_notifications_also_after_a_restart(adapter: Adapter) {
+each_adapter!(tls_node_locks_subscribes_and_reconnects);
+async fn tls_node_locks_subscribes_and_reconnects(adapter: Adapter) {
     let mut server = Options::new().tls().start().unwrap();
     let node = adapter.node(&server);
     assert_eq!(node.label(), format!("127.0.0.1:{}", server.port()));

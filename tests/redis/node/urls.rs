@@ -1,4 +1,5 @@
-//! URLs and labels.
+//! Verifies URL parsing and node labels, and that a URL's settings take effect on a real Redis
+//! server.
 
 use redlock_core::LockNode;
 use redlocks::{adapter::UrlProblem, redis_rs::RedisNode};
@@ -15,8 +16,8 @@ fn label(adapter: Adapter, url: &str) -> String {
     adapter.try_open(url).unwrap().label().to_owned()
 }
 
-each_adapter!(sync a_label_contains_the_address_but_no_login);
-fn a_label_contains_the_address_but_no_login(adapter: Adapter) {
+each_adapter!(sync label_contains_address_but_no_credentials);
+fn label_contains_address_but_no_credentials(adapter: Adapter) {
     for (url, expected) in [
         ("redis://127.0.0.1:7001", "127.0.0.1:7001"),
         ("redis://127.0.0.1:7001/0", "127.0.0.1:7001"),
@@ -38,8 +39,8 @@ fn a_label_contains_the_address_but_no_login(adapter: Adapter) {
     }
 }
 
-each_adapter!(sync errors_name_the_problem_but_do_not_show_the_url);
-fn errors_name_the_problem_but_do_not_show_the_url(adapter: Adapter) {
+each_adapter!(sync url_errors_describe_problem_without_leaking_url);
+fn url_errors_describe_problem_without_leaking_url(adapter: Adapter) {
     for (url, problem) in [
         (":secret@h:6379", UrlProblem::Scheme),
         ("redis://:sec/ret@h", UrlProblem::Syntax),
@@ -55,8 +56,8 @@ fn errors_name_the_problem_but_do_not_show_the_url(adapter: Adapter) {
     }
 }
 
-each_adapter!(a_url_with_a_user_but_no_password_selects_this_user);
-async fn a_url_with_a_user_but_no_password_selects_this_user(adapter: Adapter) {
+each_adapter!(url_without_password_authenticates_as_its_user);
+async fn url_without_password_authenticates_as_its_user(adapter: Adapter) {
     let server = Server::start().unwrap();
     server
         .cmd::<()>(&[
@@ -69,8 +70,8 @@ async fn a_url_with_a_user_but_no_password_selects_this_user(adapter: Adapter) {
     assert!(clients.contains(" user=free "), "{clients}");
 }
 
-each_adapter!(sync urls_with_tls_have_the_same_labels);
-fn urls_with_tls_have_the_same_labels(adapter: Adapter) {
+each_adapter!(sync tls_urls_are_parsed_like_plain_urls);
+fn tls_urls_are_parsed_like_plain_urls(adapter: Adapter) {
     assert_eq!(label(adapter, "rediss://u:secret@h/1"), "h:6379/1");
     let url = "rediss://h/#secret";
     assert_url_problem(
@@ -81,14 +82,14 @@ fn urls_with_tls_have_the_same_labels(adapter: Adapter) {
 }
 
 #[test]
-fn the_default_node_is_the_server_on_this_machine() {
+fn default_node_points_to_localhost() {
     assert_eq!(RedisNode::default().label(), "127.0.0.1:6379");
     assert_eq!(RedisNode::default().with_label("east").label(), "east");
     assert!(format!("{:?}", RedisNode::default()).contains("127.0.0.1:6379"));
 }
 
-each_adapter!(a_url_can_name_a_socket_a_user_a_database_and_the_protocol);
-async fn a_url_can_name_a_socket_a_user_a_database_and_the_protocol(adapter: Adapter) {
+each_adapter!(url_selects_socket_user_database_and_protocol);
+async fn url_selects_socket_user_database_and_protocol(adapter: Adapter) {
     let server = Options::new().unix_socket().start().unwrap();
     server
         .cmd::<()>(&["ACL", "SETUSER", "u", "on", ">p@ssw0rd", "~*", "+@all"])
@@ -130,20 +131,23 @@ async fn a_url_can_name_a_socket_a_user_a_database_and_the_protocol(adapter: Ada
         assert_eq!(node.label(), label);
         assert!(grants_lock(&node).await, "{url}");
         let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();
-        let ours = clients
+        let node_client = clients
             .lines()
             .find(|line| !line.contains("cmd=client"))
             .unwrap();
-        assert!(ours.contains(&format!(" user={user} ")), "{url}: {ours}");
+        assert!(
+            node_client.contains(&format!(" user={user} ")),
+            "{url}: {node_client}"
+        );
         let version = if url.contains("protocol") {
             " resp=3"
         } else {
             " resp=2"
         };
-        // Redis 6 does not report the version.
+        // Redis 6 doesn't report the protocol version.
         assert!(
-            ours.contains(version) || !ours.contains(" resp="),
-            "{url}: {ours}"
+            node_client.contains(version) || !node_client.contains(" resp="),
+            "{url}: {node_client}"
         );
         drop(node);
         until(TEST_TIMEOUT, || async {

@@ -1,4 +1,4 @@
-//! What concerns only the `redis` crate.
+//! Verifies behavior specific to the `redis` crate's adapter against real Redis servers.
 
 mod borrowed;
 mod pool;
@@ -17,13 +17,13 @@ fn node(server: &Server) -> RedisNode {
     open(&server.url())
 }
 
-/// A node with timeouts that are long enough for a busy machine.
+/// Opens a node with timeouts generous enough for a loaded machine.
 fn open(url: &str) -> RedisNode {
     install_crypto_provider();
     with_test_timeouts(RedisNode::open(url).unwrap())
 }
 
-/// A connection without timeouts.
+/// Opens a multiplexed connection with no timeouts.
 async fn multiplexed(server: &Server) -> MultiplexedConnection {
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)

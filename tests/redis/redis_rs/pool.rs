@@ -1,4 +1,4 @@
-//! Nodes on a pool of `deadpool-redis`.
+//! Verifies nodes built from a `deadpool-redis` pool against real Redis servers.
 
 use deadpool_redis::{Manager, Pool};
 use futures::{StreamExt, future::join_all};
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::support::{assert_grants_after_restart, grants_lock, resource};
 
-/// A pool without timeouts.
+/// Builds a pool with no timeouts.
 fn pool(url: &str) -> Pool {
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)
@@ -45,7 +45,7 @@ async fn concurrent_requests_share_one_connection_outside_the_pool() {
 }
 
 #[tokio::test]
-async fn a_pool_needs_a_client_for_notifications() {
+async fn pool_needs_client_for_notifications() {
     let server = Server::start().unwrap();
     let node = node(pool(&server.url()));
     let name = resource("r");
@@ -67,7 +67,7 @@ async fn a_pool_needs_a_client_for_notifications() {
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_subscribe_notifies_the_waiters_of_other_processes() {
+async fn node_that_cannot_subscribe_still_publishes_releases() {
     let server = Server::start().unwrap();
     let other = super::node(&server);
     let mut notifications = other.subscribe_to(&resource("r"), None).await.unwrap();
@@ -95,7 +95,7 @@ async fn a_node_that_cannot_subscribe_notifies_the_waiters_of_other_processes() 
 }
 
 #[tokio::test]
-async fn a_pool_with_connections_to_a_former_master_costs_one_request() {
+async fn failover_with_stale_pooled_connections_fails_one_request() {
     let servers = [Server::start().unwrap(), Server::start().unwrap()];
     let proxy = Proxy::start(&servers[0]).unwrap();
     let pool = pool(&proxy.url());
@@ -109,7 +109,7 @@ async fn a_pool_with_connections_to_a_former_master_costs_one_request() {
 }
 
 #[tokio::test]
-async fn a_restart_between_two_requests_costs_no_vote() {
+async fn pool_reconnects_after_restart_without_losing_vote() {
     let server = Server::start().unwrap();
     let node = node(pool(&server.url()));
     assert!(grants_lock(&node).await);
@@ -117,7 +117,7 @@ async fn a_restart_between_two_requests_costs_no_vote() {
 }
 
 #[tokio::test]
-async fn a_wrong_password_is_a_configuration_error() {
+async fn auth_failure_is_reported_as_misconfigured() {
     let server = Options::new().password("s3same").start().unwrap();
     let wrong = format!("redis://:w0rd@127.0.0.1:{}", server.port());
     let error = node(pool(&wrong)).check().await.unwrap_err();
@@ -128,11 +128,11 @@ async fn a_wrong_password_is_a_configuration_error() {
 }
 
 #[tokio::test]
-async fn the_password_of_a_pool_is_not_shown_although_the_node_does_not_know_it() {
+async fn pool_password_echoed_by_server_is_not_leaked() {
     let server = Options::new().password("w0rd").start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
-    for answer in [FakeReply::QuotedArguments, FakeReply::PlainArguments] {
-        fake.set_reply("", answer);
+    for reply in [FakeReply::QuotedArguments, FakeReply::PlainArguments] {
+        fake.set_reply("", reply);
         for protocol in ["resp2", "resp3"] {
             let node = node(pool(&format!("{}?protocol={protocol}", fake.url())));
             let error = node.check().await.unwrap_err();

@@ -1,4 +1,5 @@
-//! `PythonLockNode` on a real server: the format of python-redis-lock.
+//! Verifies that `PythonLockNode` follows python-redis-lock's key and signal format on a real Redis
+//! server.
 
 use std::{
     sync::{
@@ -20,23 +21,23 @@ use tokio::time::timeout;
 use super::multiplexed;
 use crate::support::{HOUR, exists, has_ttl, pttl, resource, token, ttl, until};
 
-/// A node with signals that do not expire during a test.
+/// Opens a node whose signals outlive the test.
 fn node(server: &Server) -> PythonLockNode {
     open(&server.url()).signal_ttl(ttl(HOUR))
 }
 
-/// A node with timeouts that are long enough for a busy machine.
+/// Opens a node with timeouts generous enough for a loaded machine.
 fn open(url: &str) -> PythonLockNode {
     super::open(url).into()
 }
 
-/// The length of the signal list of `r`. A release leaves one element.
+/// Returns the length of the signal list for `r`. A release leaves one element in it.
 fn signals(server: &Server) -> u64 {
     server.cmd(&["LLEN", "lock-signal:r"]).unwrap()
 }
 
-/// Another client that waits like python-redis-lock, without a timeout. Returns `true` after a
-/// signal.
+/// Spawns a client that blocks on the signal list with no timeout, as python-redis-lock does. The
+/// task returns `true` once it is signaled.
 async fn blocked_client(server: &Server) -> tokio::task::JoinHandle<bool> {
     let mut connection = multiplexed(server).await;
     let before = blocked(server);
@@ -52,7 +53,7 @@ async fn blocked_client(server: &Server) -> tokio::task::JoinHandle<bool> {
     waiting
 }
 
-/// The number of connections that wait for a signal.
+/// Returns the number of connections blocked waiting for a signal.
 fn blocked(server: &Server) -> u64 {
     let info: String = server.cmd(&["INFO", "clients"]).unwrap();
     let line = info
@@ -62,7 +63,7 @@ fn blocked(server: &Server) -> u64 {
     line.trim_end().parse().unwrap()
 }
 
-async fn take(node: &PythonLockNode, holder: &str) {
+async fn acquire(node: &PythonLockNode, holder: &str) {
     let vote = node
         .acquire(&resource("r"), &token(holder), ttl(HOUR))
         .await;
@@ -78,20 +79,20 @@ async fn release(node: &PythonLockNode, holder: &str) {
 }
 
 #[tokio::test]
-async fn the_key_has_a_prefix_and_contains_the_token() {
+async fn key_is_prefixed_and_stores_token() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    take(&node, "mine").await;
+    acquire(&node, "mine").await;
     assert_eq!(server.keys().unwrap(), ["lock:r"]);
     assert_eq!(server.cmd::<String>(&["GET", "lock:r"]).unwrap(), "mine");
     assert!(has_ttl(&server, "lock:r", HOUR));
     assert_eq!(server.calls("set").unwrap(), 1);
     let scripts = server.calls("eval").unwrap() + server.calls("evalsha").unwrap();
-    assert_eq!(scripts, 2, "the checks of a new connection");
+    assert_eq!(scripts, 2, "only the connection checks should run scripts");
 }
 
 #[tokio::test]
-async fn each_release_leaves_one_signal_for_its_lifetime() {
+async fn release_leaves_one_signal_with_configured_ttl() {
     let server = Server::start().unwrap();
     let nodes = [
         (open(&server.url()), Duration::from_secs(1)),
@@ -108,13 +109,13 @@ async fn each_release_leaves_one_signal_for_its_lifetime() {
                 first_start.elapsed() < TEST_TIMEOUT,
                 "no round was faster than {lifetime:?}"
             );
-            take(node, "mine").await;
+            acquire(node, "mine").await;
             let start = Instant::now();
             release(node, "mine").await;
             let keys = server.keys().unwrap();
             let count = signals(&server);
             let left = u128::try_from(pttl(&server, "lock-signal:r")).unwrap_or(0);
-            // On a busy machine, the signal may have expired.
+            // On a loaded machine the signal may already have expired, in which case we retry.
             if start.elapsed() < *lifetime {
                 assert_eq!((keys, count), (vec!["lock-signal:r".to_owned()], 1));
                 assert!((1..=lifetime.as_millis()).contains(&left), "{left}");
@@ -126,14 +127,14 @@ async fn each_release_leaves_one_signal_for_its_lifetime() {
 }
 
 #[tokio::test]
-async fn a_refused_release_leaves_no_signal() {
+async fn refused_release_leaves_no_signal() {
     let server = Server::start().unwrap();
     let node = node(&server);
     let name = resource("r");
     let mine = token("mine");
     let theirs = token("theirs");
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::not_held());
-    take(&node, "theirs").await;
+    acquire(&node, "theirs").await;
     let reply = node.release_and_notify(&name, &mine).await.unwrap();
     assert!(
         matches!(reply, Vote::Refused(Refusal::HeldByAnother { .. })),
@@ -144,10 +145,10 @@ async fn a_refused_release_leaves_no_signal() {
 }
 
 #[tokio::test]
-async fn a_release_without_notification_still_wakes_blocked_clients() {
+async fn release_without_notification_still_wakes_blocked_clients() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    take(&node, "attempt").await;
+    acquire(&node, "attempt").await;
     let other = blocked_client(&server).await;
     assert_eq!(
         node.release(&resource("r"), &token("attempt"))
@@ -171,7 +172,11 @@ async fn reset_releases_any_lock_and_wakes_one_waiter() {
     assert!(timeout(TEST_TIMEOUT, other).await.unwrap().unwrap());
     assert_eq!(signals(&server), 0);
     assert_eq!(node.reset(&resource("r")).await.unwrap(), None);
-    assert_eq!(signals(&server), 1, "there is no signal");
+    assert_eq!(
+        signals(&server),
+        1,
+        "resetting a free lock should still signal"
+    );
     assert!(has_ttl(&server, "lock-signal:r", HOUR));
 }
 
@@ -199,7 +204,7 @@ async fn reset_all_deletes_all_locks_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn keys_that_are_not_locks_stay() {
+async fn non_lock_keys_are_left_intact() {
     let server = Server::start().unwrap();
     let node = node(&server);
     server.cmd::<()>(&["SET", "lock:empty", ""]).unwrap();
@@ -225,10 +230,10 @@ async fn keys_that_are_not_locks_stay() {
 }
 
 #[tokio::test]
-async fn a_server_without_free_memory_releases_and_leaves_a_signal() {
+async fn release_signals_when_server_is_out_of_memory() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    take(&node, "mine").await;
+    acquire(&node, "mine").await;
     server
         .cmd::<()>(&["CONFIG", "SET", "maxmemory", "1"])
         .unwrap();
@@ -239,7 +244,7 @@ async fn a_server_without_free_memory_releases_and_leaves_a_signal() {
 }
 
 #[tokio::test]
-async fn without_permission_for_signals_locks_can_be_released() {
+async fn release_succeeds_when_acl_denies_signals() {
     let base = [
         "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha",
     ];
@@ -266,7 +271,7 @@ async fn without_permission_for_signals_locks_can_be_released() {
         .unwrap();
     for user in ["signal", "push", "end", "enough"] {
         let node = open(&server.url_for(user).unwrap()).signal_ttl(ttl(HOUR));
-        take(&node, "mine").await;
+        acquire(&node, "mine").await;
         if user == "end" {
             server
                 .cmd::<()>(&["ACL", "SETUSER", user, "-pexpire"])
@@ -292,7 +297,7 @@ fn redlock(server: &Server) -> Redlock {
 }
 
 #[tokio::test]
-async fn a_redlock_polls_until_a_lock_without_an_expiry_is_released() {
+async fn waiter_polls_until_lock_without_expiry_is_released() {
     let server = Server::start().unwrap();
     assert!(!node(&server).info().supports(Capability::Notifications));
     let lock = redlock(&server).lock("r");
@@ -306,7 +311,7 @@ async fn a_redlock_polls_until_a_lock_without_an_expiry_is_released() {
 }
 
 #[tokio::test]
-async fn a_redlock_acquires_a_lock_that_has_expired() {
+async fn waiter_acquires_expired_lock() {
     let server = Server::start().unwrap();
     let lock = redlock(&server).lock("r");
     server
@@ -318,7 +323,7 @@ async fn a_redlock_acquires_a_lock_that_has_expired() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_waiters_acquire_the_lock_one_after_the_other() {
+async fn mutual_exclusion_holds_under_contention() {
     let server = Server::start().unwrap();
     let inside = Arc::new(AtomicU32::new(0));
     let redlocks = [redlock(&server), redlock(&server), redlock(&server)];

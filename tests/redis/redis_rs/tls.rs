@@ -1,4 +1,4 @@
-//! The checks of certificates by the `redis` crate.
+//! Verifies TLS certificate validation with the `redis` crate against a real Redis server.
 
 use std::{env, process::Command};
 
@@ -12,7 +12,7 @@ use super::open;
 use crate::support::{assert_url_problem, grants_lock, resource};
 
 #[test]
-fn a_url_without_verification_of_the_certificate_is_invalid() {
+fn url_cannot_disable_certificate_verification() {
     for url in [
         "rediss://:secret@h/#insecure",
         "valkeys://:secret@h/1#insecure",
@@ -21,15 +21,16 @@ fn a_url_without_verification_of_the_certificate_is_invalid() {
     }
 }
 
-/// The environment names the root certificates, so the node runs in a child process.
+/// The root certificates are set through an environment variable, so the node runs in a child
+/// process.
 #[tokio::test]
-async fn a_url_uses_the_certificates_of_the_system() {
+async fn tls_url_uses_system_root_certificates() {
     const URL: &str = "REDLOCKS_TEST_TLS_URL";
     let Ok(url) = env::var(URL) else {
         let server = Options::new().tls().start().unwrap();
         let mut child = Command::new(env::current_exe().unwrap());
         child
-            .arg("redis_rs::tls::a_url_uses_the_certificates")
+            .arg("redis_rs::tls::tls_url_uses_system_root_certificates")
             .env(URL, server.url());
         let output = child
             .env("SSL_CERT_FILE", server.certificate().unwrap())
@@ -52,7 +53,7 @@ async fn a_url_uses_the_certificates_of_the_system() {
             .unwrap()
             .is_some()
     );
-    // This is the same server, but its certificate does not have this address.
+    // This reaches the same server through an address that its certificate doesn't cover.
     let error = open(&url.replace("127.0.0.1", "0.0.0.0"))
         .check()
         .await

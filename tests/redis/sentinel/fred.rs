@@ -1,4 +1,5 @@
-//! Sentinels and masters with passwords.
+//! Verifies master discovery, authentication and failover with `fred` against a real Sentinel
+//! deployment.
 
 use std::net::TcpListener;
 
@@ -13,45 +14,46 @@ use tokio::task::spawn_blocking;
 
 use crate::support::{HOUR, RECOVERY_TIMEOUT, exists, grants_lock, resource, token, ttl, until};
 
-/// Starts a master with a password, and a sentinel with another one.
+/// Starts a password-protected master and one sentinel, which requires `password` if given.
 async fn start_with_passwords(replicas: usize, password: Option<&str>) -> Sentinel {
-    let of_sentinels = password.map_or_else(Options::new, |word| Options::new().password(word));
+    let sentinel_options =
+        password.map_or_else(Options::new, |secret| Options::new().password(secret));
     let start = move || {
         Sentinel::with(
             replicas,
             1,
             &Options::new().password("m-secret"),
-            &of_sentinels,
+            &sentinel_options,
         )
     };
     spawn_blocking(start).await.unwrap().unwrap()
 }
 
-/// The node for the master of these sentinels.
+/// Opens a node that discovers its master through `sentinels`.
 fn open_master(sentinels: &[&str]) -> FredNode {
-    with_test_timeouts(with_login(Sentinel::NAME, sentinels))
+    with_test_timeouts(open_with_credentials(Sentinel::NAME, sentinels))
 }
 
-/// A node with the password of the master, and the default timeouts.
-fn with_login(name: &str, sentinels: &[impl AsRef<str>]) -> FredNode {
+/// Opens a node with the master's password and the default timeouts.
+fn open_with_credentials(name: &str, sentinels: &[impl AsRef<str>]) -> FredNode {
     FredNode::open(sentinel_url(name, sentinels).replace("://", "://:m-secret@")).unwrap()
 }
 
-/// The URL of the sentinel, with another port.
+/// Returns the sentinel's URL with its port replaced by `port`.
 fn at_port(deployment: &Sentinel, port: u16) -> String {
     let url = &deployment.urls()[0];
     let (before, _) = url.rsplit_once(':').unwrap();
     format!("{before}:{port}")
 }
 
-/// A closed port.
-const NOWHERE: u16 = 1;
+/// A port that nothing listens on.
+const CLOSED_PORT: u16 = 1;
 
 #[tokio::test]
-async fn after_a_failover_the_new_master_votes() {
+async fn new_master_votes_after_failover() {
     let mut deployment = start_with_passwords(1, Some("s-secret")).await;
     // The first sentinel is unreachable.
-    let node = open_master(&[&at_port(&deployment, NOWHERE), &deployment.urls()[0]]);
+    let node = open_master(&[&at_port(&deployment, CLOSED_PORT), &deployment.urls()[0]]);
     assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
     assert!(grants_lock(&node).await);
     assert_eq!(deployment.master().unwrap().calls("set").unwrap(), 1);
@@ -99,7 +101,7 @@ async fn after_a_failover_the_new_master_votes() {
 }
 
 #[tokio::test]
-async fn unreachable_sentinels_and_unknown_names_are_errors() {
+async fn missing_password_unknown_name_and_unreachable_sentinel_are_errors() {
     let deployment = start_with_passwords(0, Some("s-secret")).await;
     let sentinel = &*deployment.urls()[0];
     let node = open_master(&[sentinel]);
@@ -110,11 +112,11 @@ async fn unreachable_sentinels_and_unknown_names_are_errors() {
     let error = anonymous.inspect(&resource("r")).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-    let unknown = with_test_timeouts(with_login("other", &[sentinel]));
-    let alone = open_master(&[&at_port(&deployment, NOWHERE)]);
+    let unknown = with_test_timeouts(open_with_credentials("other", &[sentinel]));
+    let unreachable = open_master(&[&at_port(&deployment, CLOSED_PORT)]);
     for (node, kind) in [
         (unknown, FailureKind::Rejected),
-        (alone, FailureKind::Unreachable),
+        (unreachable, FailureKind::Unreachable),
     ] {
         let error = node.inspect(&resource("r")).await.unwrap_err();
         assert_eq!(error.kind(), kind, "{error}");
@@ -123,28 +125,28 @@ async fn unreachable_sentinels_and_unknown_names_are_errors() {
     drop(node);
     let master = deployment.master().unwrap();
     until(TEST_TIMEOUT, || async {
-        master.connections().unwrap().len() <= OF_THE_SENTINEL
+        master.connections().unwrap().len() <= SENTINEL_CONNECTIONS
     })
     .await;
 }
 
 #[tokio::test]
-async fn the_master_is_found_although_a_sentinel_hangs() {
-    // Accepts connections, but never answers.
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let silent = silent.local_addr().unwrap().port();
-    // Without a password, the first command is a query, otherwise a login.
+async fn master_discovery_tolerates_unresponsive_sentinel() {
+    // This listener accepts connections but never responds.
+    let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
+    let unresponsive = unresponsive.local_addr().unwrap().port();
+    // With a password the client hangs on authentication, and without one it hangs on the query.
     for password in [None, Some("s-secret")] {
         let deployment = start_with_passwords(0, password).await;
         let urls = [
-            at_port(&deployment, silent),
+            at_port(&deployment, unresponsive),
             deployment.urls().swap_remove(0),
         ];
-        // Keep the short default timeouts, so that the node soon gives up on the silent sentinel.
-        let node = with_login(Sentinel::NAME, &urls);
+        // Keep the short default timeouts so that the node gives up on the first sentinel quickly.
+        let node = open_with_credentials(Sentinel::NAME, &urls);
         until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     }
 }
 
-/// The sentinel has a connection for commands and one for messages.
-const OF_THE_SENTINEL: usize = 2;
+/// A sentinel keeps two connections to the master: one for commands and one for pub/sub.
+const SENTINEL_CONNECTIONS: usize = 2;

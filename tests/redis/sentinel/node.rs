@@ -1,4 +1,5 @@
-//! A node that finds its server through Sentinel, and follows the master after a failover.
+//! Verifies master discovery and failover against a real Sentinel deployment with each client
+//! library.
 
 use std::{
     sync::Arc,
@@ -21,8 +22,8 @@ use crate::support::{
     until,
 };
 
-each_adapter!(after_a_failover_the_promoted_replica_votes);
-async fn after_a_failover_the_promoted_replica_votes(adapter: Adapter) {
+each_adapter!(promoted_replica_votes_after_failover);
+async fn promoted_replica_votes_after_failover(adapter: Adapter) {
     let mut deployment = Sentinel::start(1, 3).unwrap();
     let node = adapter.sentinel(&deployment);
     until(TEST_TIMEOUT, || grants_lock(&node)).await;
@@ -43,38 +44,38 @@ async fn after_a_failover_the_promoted_replica_votes(adapter: Adapter) {
     assert!(exists(deployment.master().unwrap(), "after"));
 }
 
-/// Sends requests during an event, and checks that the node votes after it.
-async fn votes_after(node: &AnyNode, event: impl FnOnce() + Send + 'static) {
-    let happens = spawn_blocking(event);
-    while !happens.is_finished() {
+/// Sends requests while `event` runs, then asserts that the node recovers and grants locks.
+async fn assert_recovers_after(node: &AnyNode, event: impl FnOnce() + Send + 'static) {
+    let task = spawn_blocking(event);
+    while !task.is_finished() {
         grants_lock(node).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    happens.await.unwrap();
+    task.await.unwrap();
     until(RECOVERY_TIMEOUT, || grants_lock(node)).await;
 }
 
-each_adapter!(after_a_promotion_the_node_leaves_a_master_that_hangs);
-async fn after_a_promotion_the_node_leaves_a_master_that_hangs(adapter: Adapter) {
+each_adapter!(node_follows_failover_from_unresponsive_master);
+async fn node_follows_failover_from_unresponsive_master(adapter: Adapter) {
     let deployment = Arc::new(Sentinel::start(1, 3).unwrap());
-    // A request that was sent to the hanging master ends only with its timeout.
+    // Requests sent to the paused master have to time out, so keep the timeout short.
     let node = adapter
         .sentinel(&deployment)
         .response_timeout(Duration::from_millis(500));
     until(TEST_TIMEOUT, || grants_lock(&node)).await;
     let before = node.info().server_id();
-    let hangs = Arc::clone(&deployment);
-    votes_after(&node, move || {
-        let master = hangs.master().unwrap();
-        master.stop();
-        hangs.wait_for_promotion(master.port()).unwrap();
+    let shared = Arc::clone(&deployment);
+    assert_recovers_after(&node, move || {
+        let master = shared.master().unwrap();
+        master.suspend();
+        shared.wait_for_promotion(master.port()).unwrap();
     })
     .await;
     assert_ne!(node.info().server_id(), before);
 }
 
-each_adapter!(the_node_leaves_a_former_master_that_still_grants_locks);
-async fn the_node_leaves_a_former_master_that_still_grants_locks(adapter: Adapter) {
+each_adapter!(node_follows_failover_while_former_master_still_grants_locks);
+async fn node_follows_failover_while_former_master_still_grants_locks(adapter: Adapter) {
     let deployment = Arc::new(
         spawn_blocking(|| Sentinel::start(1, 3).unwrap())
             .await
@@ -83,23 +84,23 @@ async fn the_node_leaves_a_former_master_that_still_grants_locks(adapter: Adapte
     let node = adapter.sentinel(&deployment);
     until(TEST_TIMEOUT, || grants_lock(&node)).await;
     let before = node.info().server_id();
-    let demotes = Arc::clone(&deployment);
-    votes_after(&node, move || {
-        let former = demotes.master().unwrap().port();
-        demotes.switch().unwrap();
-        demotes.wait_for_promotion(former).unwrap();
+    let shared = Arc::clone(&deployment);
+    assert_recovers_after(&node, move || {
+        let former = shared.master().unwrap().port();
+        shared.planned_failover().unwrap();
+        shared.wait_for_promotion(former).unwrap();
     })
     .await;
-    // The node must follow the sentinels' message. After about ten seconds, its periodic query or
-    // the demotion of the former master would move it too.
+    // The node must react to the sentinels' announcement. The deadline is short because after about
+    // ten seconds, polling or the former master's demotion would make it switch anyway.
     until(Duration::from_secs(5), || async {
         grants_lock(&node).await && node.info().server_id() != before
     })
     .await;
 }
 
-each_adapter!(after_a_short_hang_the_connection_and_the_order_are_kept);
-async fn after_a_short_hang_the_connection_and_the_order_are_kept(adapter: Adapter) {
+each_adapter!(brief_master_pause_preserves_connection_and_command_order);
+async fn brief_master_pause_preserves_connection_and_command_order(adapter: Adapter) {
     let deployment = Sentinel::start(0, 1).unwrap();
     let node = adapter
         .sentinel(&deployment)
@@ -117,11 +118,11 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept(adapter: Adapt
     let own = connections().into_iter().max().unwrap();
     let name = resource("r");
     let mine = token("mine");
-    master.stop();
-    let late = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-    assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
-    let late = node.release(&name, &mine).await.unwrap_err();
-    assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
+    master.suspend();
+    let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::TimedOut, "{error}");
+    let error = node.release(&name, &mine).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::TimedOut, "{error}");
     // Wait long enough for an unwanted reconnect to show up.
     tokio::time::sleep(Duration::from_millis(400)).await;
     master.resume();
@@ -130,27 +131,27 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept(adapter: Adapt
         !exists(master, "r"),
         "the release was executed before its acquire"
     );
-    assert!(connections().contains(&own), "the node has reconnected");
+    assert!(connections().contains(&own), "unexpected reconnect");
 }
 
-each_adapter!(the_master_is_found_although_sentinels_hang_or_are_dead);
-/// The unit tests of `SentinelConnector` check how long the lookup takes, in virtual time.
-async fn the_master_is_found_although_sentinels_hang_or_are_dead(adapter: Adapter) {
+each_adapter!(master_discovery_tolerates_unresponsive_and_dead_sentinels);
+/// `SentinelConnector`'s unit tests check the lookup's duration in virtual time.
+async fn master_discovery_tolerates_unresponsive_and_dead_sentinels(adapter: Adapter) {
     let mut deployment = Sentinel::start(0, 5).unwrap();
-    deployment.sentinels()[0].stop();
+    deployment.sentinels()[0].suspend();
     deployment.sentinels()[1].kill();
     for _ in 0..3 {
         let node = adapter.sentinel(&deployment);
         until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     }
-    // Now fewer than half of the sentinels answer, so the lookup waits two seconds for the others.
-    deployment.sentinels()[2].stop();
+    // With only a minority of sentinels responding, the lookup waits two seconds for the rest.
+    deployment.sentinels()[2].suspend();
     let node = adapter.sentinel(&deployment);
     until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
 }
 
-each_adapter!(dropping_the_node_closes_its_connections_to_sentinels);
-async fn dropping_the_node_closes_its_connections_to_sentinels(adapter: Adapter) {
+each_adapter!(dropping_node_closes_sentinel_connections);
+async fn dropping_node_closes_sentinel_connections(adapter: Adapter) {
     let mut deployment = Sentinel::start(0, 1).unwrap();
     let node = adapter.sentinel(&deployment);
     let sentinel = &deployment.sentinels()[0];
@@ -163,12 +164,12 @@ async fn dropping_the_node_closes_its_connections_to_sentinels(adapter: Adapter)
     until(TEST_TIMEOUT, async || connections() == [0, 0]).await;
 }
 
-each_adapter!(waiters_open_no_further_connections_to_sentinels);
-async fn waiters_open_no_further_connections_to_sentinels(adapter: Adapter) {
+each_adapter!(waiters_open_no_extra_sentinel_connections);
+async fn waiters_open_no_extra_sentinel_connections(adapter: Adapter) {
     let mut deployment = Sentinel::start(0, 1).unwrap();
     let node = adapter.sentinel(&deployment);
     let sentinel = &deployment.sentinels()[0];
-    // The number of connections since the start, without those that this test has opened.
+    // Count every connection the sentinel has accepted, except for the test's own.
     let mut own = 0;
     let mut opened = || {
         own += 1;
@@ -178,15 +179,15 @@ async fn waiters_open_no_further_connections_to_sentinels(adapter: Adapter) {
     until(TEST_TIMEOUT, || grants_lock(&node)).await;
     for _ in 0..3 {
         drop(subscribe_with_retries(&node, "r").await);
-        // The node closes its unused subscription to the master in this time.
+        // Give the node time to close its idle pub/sub connection to the master.
         tokio::time::sleep(Duration::from_millis(700)).await;
     }
     let opened = opened() - before;
     assert!(opened <= 2, "{opened} connections");
 }
 
-each_adapter!(a_new_runtime_gets_new_connections_to_sentinels);
-async fn a_new_runtime_gets_new_connections_to_sentinels(adapter: Adapter) {
+each_adapter!(node_reconnects_on_new_runtime);
+async fn node_reconnects_on_new_runtime(adapter: Adapter) {
     let deployment = Sentinel::start(0, 1).unwrap();
     let node = adapter.sentinel(&deployment);
     for _ in 0..2 {
@@ -201,9 +202,9 @@ async fn a_new_runtime_gets_new_connections_to_sentinels(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "slow"]
-    after_a_switch_subscriptions_move_to_the_new_master
+    subscriptions_move_to_new_master_after_manual_failover
 );
-async fn after_a_switch_subscriptions_move_to_the_new_master(adapter: Adapter) {
+async fn subscriptions_move_to_new_master_after_manual_failover(adapter: Adapter) {
     let deployment = Arc::new(
         spawn_blocking(|| Sentinel::start(1, 3).unwrap())
             .await
@@ -221,7 +222,7 @@ async fn after_a_switch_subscriptions_move_to_the_new_master(adapter: Adapter) {
     let switching = Arc::clone(&deployment);
     let switched = spawn_blocking(move || {
         let former = switching.master().unwrap().port();
-        switching.switch().unwrap();
+        switching.planned_failover().unwrap();
         switching.wait_for_promotion(former).unwrap();
     });
     switched.await.unwrap();
@@ -232,7 +233,7 @@ async fn after_a_switch_subscriptions_move_to_the_new_master(adapter: Adapter) {
         );
     }
     for node in [&active, &passive] {
-        // A new connection for commands may end the subscriptions again.
+        // Reconnect for commands first, since doing so may close the subscriptions again.
         until(TEST_TIMEOUT, || grants_lock(node)).await;
         let mut notifications = subscribe_with_retries(node, "r").await;
         let master = deployment.master().unwrap();
@@ -248,8 +249,8 @@ async fn after_a_switch_subscriptions_move_to_the_new_master(adapter: Adapter) {
     }
 }
 
-each_adapter!(subscriptions_to_a_healthy_former_master_end);
-async fn subscriptions_to_a_healthy_former_master_end(adapter: Adapter) {
+each_adapter!(subscriptions_to_healthy_former_master_are_closed);
+async fn subscriptions_to_healthy_former_master_are_closed(adapter: Adapter) {
     let mut deployment = Sentinel::start(0, 1).unwrap();
     let other = Server::start().unwrap();
     let node = adapter.sentinel(&deployment);
@@ -269,7 +270,7 @@ async fn subscriptions_to_a_healthy_former_master_end(adapter: Adapter) {
         "1",
     ];
     sentinel.cmd::<()>(&monitor).unwrap();
-    // Skip ahead to the node's next periodic query of the sentinel.
+    // Skip ahead to the next time the node polls the sentinel.
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(6)).await;
     tokio::time::resume();
@@ -277,7 +278,7 @@ async fn subscriptions_to_a_healthy_former_master_end(adapter: Adapter) {
         timeout(TEST_TIMEOUT, notifications.next()).await.unwrap(),
         None
     );
-    // A waiter makes an attempt before it subscribes again.
+    // Try to acquire before resubscribing, as a waiter would.
     until(TEST_TIMEOUT, async || {
         grants_lock(&node).await && other.calls("set").unwrap() > 0
     })
@@ -305,24 +306,24 @@ async fn start(adapter: Adapter) -> (Arc<Sentinel>, AnyNode) {
 
 each_adapter!(
     #[ignore = "slow"]
-    subscriptions_end_with_the_master_and_continue_with_the_next
+    subscriptions_close_on_failover_and_resume_on_new_master
 );
-async fn subscriptions_end_with_the_master_and_continue_with_the_next(adapter: Adapter) {
+async fn subscriptions_close_on_failover_and_resume_on_new_master(adapter: Adapter) {
     let (deployment, node) = start(adapter).await;
     let name = resource("r");
     let mine = token("mine");
     let mut notifications = subscribe_with_retries(&node, "r").await;
-    let hangs = Arc::clone(&deployment);
-    let happens = spawn_blocking(move || {
-        let master = hangs.master().unwrap();
-        master.stop();
-        hangs.wait_for_promotion(master.port()).unwrap();
+    let shared = Arc::clone(&deployment);
+    let task = spawn_blocking(move || {
+        let master = shared.master().unwrap();
+        master.suspend();
+        shared.wait_for_promotion(master.port()).unwrap();
     });
     assert_eq!(
         timeout(TEST_TIMEOUT, notifications.next()).await.unwrap(),
         None
     );
-    happens.await.unwrap();
+    task.await.unwrap();
     until(TEST_TIMEOUT, || async {
         let Ok(mut notifications) = node.subscribe_to(&name, None).await else {
             return false;
@@ -341,28 +342,28 @@ async fn subscriptions_end_with_the_master_and_continue_with_the_next(adapter: A
 
 each_adapter!(
     #[ignore = "slow"]
-    with_a_quarantine_a_promoted_replica_waits_for_lost_locks
+    quarantine_after_failover_waits_for_lost_locks_to_expire
 );
 /// The promoted replica is missing two locks. Without a quarantine, another client acquires the
 /// first lock immediately. With a quarantine, the second lock is only granted after its TTL.
-async fn with_a_quarantine_a_promoted_replica_waits_for_lost_locks(adapter: Adapter) {
+async fn quarantine_after_failover_waits_for_lost_locks_to_expire(adapter: Adapter) {
     let deployment = spawn_blocking(|| Sentinel::start(1, 3).unwrap())
         .await
         .unwrap();
     let max_ttl = ttl(5_000);
     let policy = RestartPolicy::Quarantine { max_ttl };
     let trusting = adapter.sentinel(&deployment);
-    let cautious = adapter
+    let quarantining = adapter
         .sentinel(&deployment)
         .restart_policy(policy)
         .unwrap();
-    until(TEST_TIMEOUT, async || cautious.check().await.is_ok()).await;
+    until(TEST_TIMEOUT, async || quarantining.check().await.is_ok()).await;
 
     let [given, kept] = ["given", "kept"].map(resource);
     let mine = token("mine");
     let theirs = token("theirs");
-    let taken = Instant::now();
-    for (node, name) in [(&trusting, &given), (&cautious, &kept)] {
+    let acquired_at = Instant::now();
+    for (node, name) in [(&trusting, &given), (&quarantining, &kept)] {
         until(TEST_TIMEOUT, async || {
             node.acquire(name, &mine, max_ttl).await.is_ok()
         })
@@ -386,7 +387,7 @@ async fn with_a_quarantine_a_promoted_replica_waits_for_lost_locks(adapter: Adap
     until(TEST_TIMEOUT, granted).await;
     let mut quarantined = 0;
     loop {
-        match cautious.acquire(&kept, &theirs, max_ttl).await {
+        match quarantining.acquire(&kept, &theirs, max_ttl).await {
             Ok(vote) => {
                 assert_eq!(vote, Vote::granted());
                 break;
@@ -397,15 +398,18 @@ async fn with_a_quarantine_a_promoted_replica_waits_for_lost_locks(adapter: Adap
             // The node has not found the new master yet.
             Err(_) => {}
         }
-        assert!(taken.elapsed() < 2 * TEST_TIMEOUT, "the node does not vote");
+        assert!(
+            acquired_at.elapsed() < 2 * TEST_TIMEOUT,
+            "the node never granted the lock"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let took = taken.elapsed();
-    assert!(took >= max_ttl.get(), "granted again after {took:?}");
-    assert!(quarantined > 0, "the server was not in quarantine");
+    let elapsed = acquired_at.elapsed();
+    assert!(elapsed >= max_ttl.get(), "granted again after {elapsed:?}");
+    assert!(quarantined > 0, "the server was never quarantined");
 }
 
-/// Deletes keys on a replica, as if its connection to the master had ended earlier.
+/// Deletes keys from a replica to simulate writes that were never replicated.
 fn delete_on_replica(replica: &Server, keys: &[&str]) {
     replica
         .cmd::<()>(&["CONFIG", "SET", "replica-read-only", "no"])

@@ -1,4 +1,5 @@
-//! The URLs of sentinels, with their logins and errors.
+//! Verifies Sentinel URLs, authentication and discovery errors with the `redis` crate against a
+//! real Sentinel deployment.
 
 use redlock_core::{Delivery, FailureKind, LockNode};
 use redlock_testkit::NodeExt;
@@ -19,7 +20,7 @@ fn node(deployment: &Sentinel) -> RedisNode {
 }
 
 #[tokio::test]
-async fn without_sentinels_the_node_is_unreachable() {
+async fn unreachable_sentinel_and_unknown_master_name_are_errors() {
     let mut deployment = Sentinel::start(0, 1).unwrap();
     let node = node(&deployment);
     assert_eq!(node.label(), "sentinel:main");
@@ -39,15 +40,15 @@ async fn without_sentinels_the_node_is_unreachable() {
     let unknown = open(&sentinel_url("unknown", &deployment.urls()));
     let error = unknown.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
-    let words = "sentinel:unknown rejected the request: the sentinels do not monitor a master with this name";
-    assert_eq!(error.to_string(), words);
+    let expected = "sentinel:unknown rejected the request: the sentinels do not monitor a master with this name";
+    assert_eq!(error.to_string(), expected);
 }
 
 #[tokio::test]
 async fn sentinels_and_master_have_separate_passwords() {
-    let of_servers = Options::new().password("secret");
-    let of_sentinels = Options::new().password("w0rd");
-    let deployment = Sentinel::with(0, 1, &of_servers, &of_sentinels).unwrap();
+    let server_options = Options::new().password("secret");
+    let sentinel_options = Options::new().password("w0rd");
+    let deployment = Sentinel::with(0, 1, &server_options, &sentinel_options).unwrap();
     let url = sentinel_url(Sentinel::NAME, &deployment.urls()).replace("://", "://:secret@");
     let node = open(&url.replace('?', "/3?"));
     assert!(grants_lock(&node).await);
@@ -69,7 +70,7 @@ async fn sentinels_and_master_have_separate_passwords() {
 }
 
 #[tokio::test]
-async fn more_than_half_of_the_sentinels_must_name_the_same_master() {
+async fn sentinel_majority_must_agree_on_master() {
     let one = Sentinel::start(0, 2).unwrap();
     let other = Sentinel::start(0, 1).unwrap();
     let urls = [other.urls(), one.urls()].concat();
@@ -78,7 +79,7 @@ async fn more_than_half_of_the_sentinels_must_name_the_same_master() {
         node.acquire(&resource(name), &token("mine"), ttl(HOUR))
             .await
     };
-    // Both checks retry, because a sentinel that answers late on a busy machine is not counted.
+    // Retry both checks, because on a loaded machine a sentinel may respond too late to count.
     until(TEST_TIMEOUT, || async {
         acquire(&urls[..2], "tie")
             .await

@@ -1,4 +1,4 @@
-//! Helpers for the tests on a cluster.
+//! Helpers for the Redis Cluster tests.
 
 use redlock_core::{LockNode, Vote};
 use redlock_testkit::NodeExt;
@@ -6,18 +6,18 @@ use redlocks_tests::server::{Cluster, Options, Server};
 
 use crate::support::{HOUR, resource, token, ttl};
 
-/// A cluster whose masters keep serving when another master is down.
-pub(crate) fn partial() -> Cluster {
+/// Starts a cluster that keeps serving its remaining slots when a master is down.
+pub(crate) fn partial_coverage_cluster() -> Cluster {
     let options = Options::new().args(["--cluster-require-full-coverage", "no"]);
     Cluster::with(3, &options).unwrap()
 }
 
-/// The name of a resource that is stored on the master with this index.
-pub(crate) fn name_on(cluster: &Cluster, place: usize) -> String {
+/// Returns a resource name that hashes to the master at `index`.
+pub(crate) fn name_on(cluster: &Cluster, index: usize) -> String {
     let names = (0..).map(|n| format!("name-{n}"));
-    let mut there =
-        names.filter(|name| cluster.owner(cluster.slot(name).unwrap()).unwrap() == place);
-    there.next().unwrap()
+    let mut matching =
+        names.filter(|name| cluster.owner(cluster.slot(name).unwrap()).unwrap() == index);
+    matching.next().unwrap()
 }
 
 pub(crate) async fn grants_lock_on(node: &dyn LockNode, name: &str) -> bool {

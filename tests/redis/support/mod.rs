@@ -1,4 +1,4 @@
-//! Helpers for the tests that send requests to a single node.
+//! Helpers for tests that send requests directly to a node and inspect its Redis server.
 
 pub(crate) mod cluster;
 pub(crate) mod notifications;
@@ -37,12 +37,12 @@ pub(crate) fn ttl(millis: u64) -> Ttl {
     Ttl::new(Duration::from_millis(millis)).unwrap()
 }
 
-/// The remaining milliseconds of a key: -1 without an expiry, and -2 if the key does not exist.
+/// Returns the key's TTL in milliseconds, -1 if it never expires, or -2 if it doesn't exist.
 pub(crate) fn pttl(server: &Server, key: &str) -> i64 {
     server.cmd(&["PTTL", key]).unwrap()
 }
 
-/// Whether the expiry of a key was set to this TTL within the last minute.
+/// Returns `true` if the key's TTL was set to `millis` within the last minute.
 pub(crate) fn has_ttl(server: &Server, key: &str, millis: u64) -> bool {
     let millis = i64::try_from(millis).unwrap();
     (millis - MINUTE..=millis).contains(&pttl(server, key))
@@ -52,21 +52,20 @@ pub(crate) fn exists(server: &Server, key: &str) -> bool {
     server.cmd(&["EXISTS", key]).unwrap()
 }
 
-/// Checks that an error names this problem, and does not show the parts `secret` and `123` of the
-/// URL.
+/// Asserts that `error` reports `problem` without leaking `secret` or `123` from the URL.
 pub(crate) fn assert_url_problem(url: &str, error: impl std::error::Error, problem: UrlProblem) {
     assert_eq!(
         error.to_string(),
         UrlError::from(problem).to_string(),
         "{url}"
     );
-    for shown in [error.to_string(), format!("{error:?}")] {
-        assert!(!shown.contains("secret"), "{url}: {shown}");
-        assert!(!shown.contains("123"), "{url}: {shown}");
+    for output in [error.to_string(), format!("{error:?}")] {
+        assert!(!output.contains("secret"), "{url}: {output}");
+        assert!(!output.contains("123"), "{url}: {output}");
     }
 }
 
-/// Whether the node grants a lock on a new resource.
+/// Returns `true` if the node grants a lock on a fresh resource.
 pub(crate) async fn grants_lock(node: &dyn LockNode) -> bool {
     let name = resource(&format!("probe:{:?}", Instant::now()));
     matches!(
@@ -75,7 +74,7 @@ pub(crate) async fn grants_lock(node: &dyn LockNode) -> bool {
     )
 }
 
-/// Subscribes with a node that may time out on a busy machine.
+/// Subscribes to `name`, retrying in case the node times out on a loaded machine.
 pub(crate) async fn subscribe_with_retries(
     node: &dyn LockNode,
     name: &str,
@@ -91,10 +90,10 @@ pub(crate) async fn subscribe_with_retries(
     }
 }
 
-/// Polls a future this many times, and drops it. Returns whether it had finished.
+/// Polls a future up to `polls` times, then drops it. Returns `true` if it completed.
 ///
-/// After the first 20 polls, the future is polled only when it is woken. So a slow server needs no
-/// more polls than a fast one.
+/// After the first 20 polls, the future is only polled when woken, so a slow server takes no more
+/// polls than a fast one.
 pub(crate) async fn poll_and_drop<T>(call: impl Future<Output = T>, polls: usize) -> bool {
     let mut call = pin!(call);
     let early = polls.min(20);
@@ -104,12 +103,12 @@ pub(crate) async fn poll_and_drop<T>(call: impl Future<Output = T>, polls: usize
         }
         tokio::task::yield_now().await;
     }
-    let mut left = polls - early;
-    left > 0
+    let mut remaining = polls - early;
+    remaining > 0
         && poll_fn(|context| {
-            left -= 1;
+            remaining -= 1;
             let is_done = call.as_mut().poll(context).is_ready();
-            if is_done || left == 0 {
+            if is_done || remaining == 0 {
                 Poll::Ready(is_done)
             } else {
                 Poll::Pending
@@ -118,18 +117,17 @@ pub(crate) async fn poll_and_drop<T>(call: impl Future<Output = T>, polls: usize
         .await
 }
 
-/// Restarts the server. The first request after that must succeed.
+/// Restarts the server and asserts that the very next acquire succeeds.
 pub(crate) async fn assert_grants_after_restart(node: &dyn LockNode, mut server: Server) {
     let restarted = tokio::task::spawn_blocking(move || {
         server.restart().unwrap();
         server
     });
     let _server = restarted.await.unwrap();
-    // A node checks its connection only after this time without a request, and a restart can be
-    // faster.
+    // A node only checks its connection after being idle this long, and the restart may have been
+    // quicker than that.
     tokio::time::sleep(Duration::from_millis(100)).await;
-    // Lets the tasks of the node see the end of the connection. The runtime must have only this
-    // thread.
+    // Let the node's tasks notice the closed connection. This relies on a single-threaded runtime.
     for _ in 0..20 {
         tokio::task::yield_now().await;
     }
@@ -137,7 +135,8 @@ pub(crate) async fn assert_grants_after_restart(node: &dyn LockNode, mut server:
     assert_eq!(vote.unwrap(), Vote::granted());
 }
 
-/// A server that is loading its append-only file, for about 20 seconds or until [`load_quickly`].
+/// Starts a server that keeps loading its append-only file for about 20 seconds, or until
+/// [`load_quickly`] is called.
 pub(crate) fn start_loading() -> Server {
     // The delay is in microseconds.
     let slow = Options::new()
@@ -152,20 +151,19 @@ pub(crate) fn start_loading() -> Server {
 }
 
 pub(crate) fn load_quickly(server: &Server) {
-    // This fails before Redis 7, where the configuration cannot be changed while the server is
-    // loading.
+    // Ignore errors: versions before Redis 7 reject `CONFIG SET` while loading.
     let _ = server.cmd::<()>(&["CONFIG", "SET", "key-load-delay", "0"]);
 }
 
-/// Creates this many locks. Their resources are the prefix and a number.
+/// Creates `locks` locks, each named `prefix` followed by a number.
 ///
-/// A single script for all of them could take longer than the timeout of the testkit.
+/// They're created in batches because a single script could exceed the harness's command timeout.
 pub(crate) fn create_locks(server: &Server, prefix: &str, locks: usize) {
-    const PIECE: usize = 25_000;
+    const BATCH_SIZE: usize = 25_000;
     let script = "for i = ARGV[2], ARGV[3] do \
                   redis.call('SET', ARGV[1] .. i, 't' .. i, 'PX', 600000) end";
-    for first in (1..=locks).step_by(PIECE) {
-        let last = locks.min(first + PIECE - 1);
+    for first in (1..=locks).step_by(BATCH_SIZE) {
+        let last = locks.min(first + BATCH_SIZE - 1);
         let first = first.to_string();
         let last = last.to_string();
         server
@@ -174,7 +172,7 @@ pub(crate) fn create_locks(server: &Server, prefix: &str, locks: usize) {
     }
 }
 
-/// The resources and tokens of all locks with this prefix.
+/// Returns the token of every lock under `prefix`, keyed by resource name.
 pub(crate) async fn list_locks(node: &dyn LockNode, prefix: &str) -> BTreeMap<String, Vec<u8>> {
     let mut found = BTreeMap::new();
     let mut from = None;
@@ -206,29 +204,33 @@ where
     let start = Instant::now();
     loop {
         let done = probe().await;
-        assert!(start.elapsed() < limit, "not within {limit:?}");
+        assert!(
+            start.elapsed() < limit,
+            "condition not met within {limit:?}"
+        );
         if done {
             return;
         }
-        let pause =
+        let delay =
             (start.elapsed() / 10).clamp(Duration::from_millis(2), Duration::from_millis(50));
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
-/// The time limit for a node to vote again after an outage.
+/// How long a node may take to start voting again after an outage.
 ///
-/// A reconnect takes a fraction of a second. A node that waits for its own timeout takes
+/// Reconnecting takes a fraction of a second, whereas a node that waits out its own timeout takes
 /// [`TEST_TIMEOUT`].
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A TTL in milliseconds that does not end during a test.
+/// A TTL, in milliseconds, that outlasts any test.
 pub(crate) const HOUR: u64 = 3_600_000;
 
 pub(crate) const MINUTE: i64 = 60_000;
 
-/// A node for the user `u`, which may use all keys and has these further rules.
-pub(crate) fn user(adapter: Adapter, server: &Server, rules: &[&str]) -> AnyNode {
+/// Creates the ACL user `u` with access to all keys plus `rules`, and returns a node that
+/// authenticates as that user.
+pub(crate) fn node_with_acl(adapter: Adapter, server: &Server, rules: &[&str]) -> AnyNode {
     server
         .cmd::<()>(
             &[
@@ -241,7 +243,7 @@ pub(crate) fn user(adapter: Adapter, server: &Server, rules: &[&str]) -> AnyNode
     adapter.open(&format!("redis://u:secret@127.0.0.1:{}", server.port()))
 }
 
-/// Makes the server record all further commands in its slow log.
+/// Starts recording every command in the server's slow log.
 pub(crate) fn record_commands(server: &Server) {
     for (name, value) in [
         ("slowlog-max-len", "100000"),
@@ -252,18 +254,18 @@ pub(crate) fn record_commands(server: &Server) {
     server.cmd::<()>(&["SLOWLOG", "RESET"]).unwrap();
 }
 
-/// The words of the recorded commands that have this name and this argument, the latest first.
-pub(crate) fn recorded(server: &Server, name: &str, argument: &str) -> Vec<Vec<String>> {
+/// Returns the recorded `name` commands that include `argument`, newest first.
+pub(crate) fn recorded_commands(server: &Server, name: &str, argument: &str) -> Vec<Vec<String>> {
     let log: Vec<(u64, u64, u64, Vec<String>, String, String)> =
         server.cmd(&["SLOWLOG", "GET", "100000"]).unwrap();
     log.into_iter()
         .map(|entry| entry.3)
-        .filter(|words| words[0] == name && words.iter().any(|word| word == argument))
+        .filter(|args| args[0] == name && args.iter().any(|arg| arg == argument))
         .collect()
 }
 
-/// Starts more requests than a client library has places, and stops polling them. The node must
-/// still answer another one.
+/// Asserts that the node still responds after more requests than the client library has capacity
+/// for were started and then left unpolled.
 pub(crate) async fn assert_unpolled_requests_do_not_block(node: &impl LockNode) {
     let name = resource("r");
     node.inspect(&name).await.unwrap();

@@ -1,4 +1,4 @@
-//! Helpers for the tests of notifications.
+//! Helpers for sending and receiving release notifications.
 
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ pub(crate) async fn next(notifications: &mut Notifications) -> Option<Notificati
     timeout(TEST_TIMEOUT, notifications.next()).await.unwrap()
 }
 
-/// Acquires a lock and releases it, both with a ticket that depends on the name. The notification
-/// names that ticket.
+/// Acquires and releases a lock using a ticket derived from `name`. The release notification
+/// carries that ticket, which lets tests tell notifications apart.
 pub(crate) async fn acquire_and_release(node: &dyn LockNode, name: &str) {
     let acquire = Operation::Acquire {
         ttl: ttl(HOUR),
@@ -29,12 +29,12 @@ pub(crate) async fn acquire_and_release(node: &dyn LockNode, name: &str) {
     };
     for operation in [acquire, Operation::Release { notify: true }] {
         let request = Request::new(resource(name), token(name), operation);
-        let request = request.with_ticket(ticket_of(name));
+        let request = request.with_ticket(ticket_for(name));
         assert_eq!(node.call(&request).await.unwrap().vote, Vote::granted());
     }
 }
 
-fn ticket_of(name: &str) -> Ticket {
+fn ticket_for(name: &str) -> Ticket {
     Ticket::after(
         token(name).fingerprint().bits() >> 16,
         0,
@@ -42,12 +42,12 @@ fn ticket_of(name: &str) -> Ticket {
     )
 }
 
-/// The notification of this release.
+/// Returns the notification that [`acquire_and_release`] publishes for `name`.
 pub(crate) fn release_notification(name: &str) -> Option<Notification> {
-    Some(Notification::new(Some(ticket_of(name))))
+    Some(Notification::new(Some(ticket_for(name))))
 }
 
-/// The number of connections with subscriptions.
+/// Returns the number of pub/sub connections.
 pub(crate) fn subscribed_connections(server: &Server) -> usize {
     let clients: String = server.cmd(&["CLIENT", "LIST", "TYPE", "pubsub"]).unwrap();
     clients.lines().count()

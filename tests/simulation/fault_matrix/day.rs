@@ -1,5 +1,8 @@
-//! Three processes make two calls each, and an event begins at one of their requests. Afterwards,
-//! they all call at once, which shows whether the usage still gives its whole service.
+//! Runs one cell of the fault matrix.
+//!
+//! Three processes make two calls each, and a fault is injected at one of their requests.
+//! Afterward, they all call concurrently to check that the primitive still offers its full
+//! capacity.
 
 use std::{
     collections::BTreeSet,
@@ -17,28 +20,29 @@ use redlock_testkit::{MemoryCache, MemoryNode, Network, SimClient, SimLink};
 use super::usage::{Call, Usage};
 use crate::harness::{Fleet, Intercepted, Interceptor, Kind, Log, MS, Recorder, SECOND, index};
 
-/// The columns of the table, except for overload.
+/// A fault to inject. These are the matrix's columns, apart from overload.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Event {
-    /// All nodes stall for 0.1 to 1.5 s, and then execute what they have received.
+    /// All nodes stall for 0.1 to 1.5 s, then execute the requests that queued up.
     ShortStall,
-    /// The same for 2 to 4 s.
+    /// Like `ShortStall`, but for 2 to 4 s.
     LongStall,
     /// One of three nodes crashes or hangs.
     MinorityFails,
-    /// The same, but it comes back after 1 to 25 s.
+    /// Like `MinorityFails`, but the node recovers after 1 to 25 s.
     MinorityReturns,
-    /// From now on, each round trip takes up to a quarter of the node timeout.
+    /// Round-trip times start to vary, up to a quarter of the node timeout.
     RoundTripVaries,
-    /// From now on, each round trip takes nearly that long.
+    /// Round-trip times rise permanently to almost a quarter of the node timeout.
     RoundTripRises,
-    /// All nodes are down for 10 to 30 s, and keep their data.
+    /// All nodes go down for 10 to 30 s but keep their data.
     Restart,
-    /// The processes are stopped and replaced in turn, gracefully or not.
+    /// A rolling restart: each process in turn is stopped, gracefully or not, and replaced.
     Replacement,
 }
 
-/// Runs one day. The event begins just before the request with this number.
+/// Runs the workload once. `plan` gives the event to inject and the index of the request it
+/// precedes.
 pub(super) fn run(recorder: &Recorder, usage: Usage, plan: Option<(Event, u64)>) {
     let sim = recorder.sim();
     let needs_three = matches!(
@@ -46,7 +50,7 @@ pub(super) fn run(recorder: &Recorder, usage: Usage, plan: Option<(Event, u64)>)
         Some((Event::MinorityFails | Event::MinorityReturns, _))
     );
     let has_three = recorder.seed() % 2 == 1 || needs_three;
-    let day = Arc::new(Day {
+    let trial = Arc::new(Trial {
         recorder: recorder.clone(),
         fleet: Fleet::on(sim, if has_three { 3 } else { 1 }, MS),
         cache: MemoryCache::new(sim.to_runtime()),
@@ -55,29 +59,29 @@ pub(super) fn run(recorder: &Recorder, usage: Usage, plan: Option<(Event, u64)>)
         state: Mutex::default(),
     });
     let start = sim.now();
-    day.state().free_since = start;
+    trial.state().free_since = start;
     for _ in 0..PROCESSES {
-        day.start_process();
+        trial.start_process();
     }
     let limit = (2 * TIMEOUT).max(5 * usage.ttl());
-    while !day.state().running.is_empty() && sim.now().duration_since(start) < limit {
+    while !trial.state().running.is_empty() && sim.now().duration_since(start) < limit {
         sim.advance(SECOND);
     }
-    day.state().is_over = true;
-    while day.state().is_node_away || day.is_down() {
+    trial.state().is_over = true;
+    while trial.state().is_node_down || trial.is_down() {
         sim.advance(SECOND);
     }
-    // Only keys that no client can release may stay until they expire.
-    sim.advance(if day.may_lose_locks() {
+    // A key may linger until it expires only if no client is able to release it.
+    sim.advance(if trial.may_lose_locks() {
         60 * SECOND
     } else {
         5 * SECOND
     });
-    day.check_end();
-    day.check_service();
+    trial.assert_finished();
+    trial.assert_full_capacity();
 }
 
-struct Day {
+struct Trial {
     recorder: Recorder,
     fleet: Fleet,
     cache: MemoryCache,
@@ -89,28 +93,29 @@ struct Day {
 #[derive(Default)]
 struct State {
     requests: u64,
-    /// Whether it is too late for the event to begin.
+    /// Whether it's too late to inject the event.
     is_over: bool,
-    /// Whether a node has yet to come back.
-    is_node_away: bool,
+    /// Whether a node has yet to recover.
+    is_node_down: bool,
     has_failed_calls: bool,
     processes: Vec<(SimClient, AbortHandle)>,
     clients: Vec<Redlock>,
     /// The processes that have calls left.
     running: BTreeSet<usize>,
-    /// The processes that are doing their work.
+    /// The processes currently in their critical section.
     working: BTreeSet<usize>,
-    /// When the last work, outage or process ended.
+    /// The last time a critical section or outage finished, or a process was stopped. During an
+    /// outage, this is its scheduled end.
     free_since: Moment,
     /// When the nodes went down.
     down_at: Option<Moment>,
-    /// For each round, the last process that has finished its work, and when.
+    /// The last process to complete each round, and when it did.
     finished: [Option<(usize, Moment)>; ROUNDS],
     /// When each process was stopped.
     stopped: Vec<(usize, Moment)>,
 }
 
-impl Day {
+impl Trial {
     fn start_process(self: &Arc<Self>) {
         let process = self.state().processes.len();
         let client = self.fleet.sim.client();
@@ -122,23 +127,23 @@ impl Day {
         let builder = self.fleet.builder_on([first]).nodes(links);
         let redlock = builder.runtime(client.to_runtime()).build().unwrap();
         self.state().clients.push(redlock);
-        let day = Arc::clone(self);
+        let trial = Arc::clone(self);
         let (calls, abort) = abortable(async move {
             for round in 0..ROUNDS {
-                let call = day.call_of(process, "r", round);
-                let work = || Arc::clone(&day).work(process, round).boxed();
-                if let Err(error) = day.usage.call(call, work).await {
-                    day.check_error(&error);
+                let call = trial.new_call(process, "r", round);
+                let work = || Arc::clone(&trial).work(process, round).boxed();
+                if let Err(error) = trial.usage.call(call, work).await {
+                    trial.assert_expected_error(&error);
                 }
             }
-            day.state().running.remove(&process);
+            trial.state().running.remove(&process);
         });
         client.spawn(calls.map(drop)).unwrap();
         self.state().processes.push((client, abort));
         self.state().running.insert(process);
     }
 
-    fn call_of(&self, process: usize, name: &str, round: usize) -> Call {
+    fn new_call(&self, process: usize, name: &str, round: usize) -> Call {
         Call {
             recorder: self.recorder.clone(),
             redlock: self.state().clients[process].clone(),
@@ -150,11 +155,11 @@ impl Day {
         }
     }
 
-    /// The first work outlasts a TTL.
+    /// Runs the critical section. The first one outlasts the TTL.
     async fn work(self: Arc<Self>, process: usize, round: usize) {
         let sim = &self.fleet.sim;
         let started = sim.now();
-        let _working = Working::start(&self, process);
+        let _working = CriticalSection::start(&self, process);
         let is_first = self.state().finished == [None; ROUNDS];
         let ttl = self.usage.ttl();
         sim.sleep(if is_first { ttl + 2 * SECOND } else { 300 * MS })
@@ -162,16 +167,16 @@ impl Day {
 
         let mut state = self.state();
         state.working.remove(&process);
-        // A computation is never stopped. Its result is only not stored.
+        // A cache computation isn't cancelled when its lock is lost. Its result just isn't stored.
         let outlived_lock = state
             .down_at
             .is_some_and(|down| started < down && down.saturating_add(ttl) < sim.now());
         if outlived_lock && self.may_lose_locks() && self.usage != Usage::CachedValue {
             self.recorder
-                .fail(Kind::UnreportedLoss, "the work went on without its lock");
+                .fail(Kind::UnreportedLoss, "the work continued without its lock");
         }
         let earlier = state.finished[round].replace((process, sim.now()));
-        if let Some((first, finished)) = earlier.filter(|_| self.usage.works_once()) {
+        if let Some((first, finished)) = earlier.filter(|_| self.usage.runs_once()) {
             let before_mark = |moment: Moment| moment < finished.saturating_add(5 * MS);
             let has_died = state
                 .stopped
@@ -183,10 +188,8 @@ impl Day {
                     before_mark(down) && finished < down.saturating_add(ttl + 3 * SECOND)
                 });
             if !has_died && !was_cut_off {
-                self.recorder.fail(
-                    Kind::JobRanTwice,
-                    format!("round {round} was finished twice"),
-                );
+                self.recorder
+                    .fail(Kind::JobRanTwice, format!("round {round} completed twice"));
             }
         }
     }
@@ -200,11 +203,11 @@ impl Day {
         self.state().requests += 1;
         if let Some((event, _)) = self.plan.filter(|(_, at)| *at == number) {
             self.recorder.saw("event");
-            self.begin(event);
+            self.inject(event);
         }
     }
 
-    fn begin(self: &Arc<Self>, event: Event) {
+    fn inject(self: &Arc<Self>, event: Event) {
         let sim = &self.fleet.sim;
         let random = sim.random();
         match event {
@@ -231,18 +234,18 @@ impl Day {
                     node.hang();
                     MemoryNode::resume
                 };
-                self.state().is_node_away = true;
-                let day = Arc::clone(self);
-                let back = sim
+                self.state().is_node_down = true;
+                let trial = Arc::clone(self);
+                let recovers_at = sim
                     .now()
                     .saturating_add(random.between(SECOND, 25 * SECOND));
-                sim.at(back, move || {
+                sim.at(recovers_at, move || {
                     resume(&node);
-                    day.state().is_node_away = false;
+                    trial.state().is_node_down = false;
                 });
             }
             Event::RoundTripVaries => self.slow_down(MS),
-            Event::RoundTripRises => self.slow_down(LONGEST_ROUND_TRIP * 9 / 10),
+            Event::RoundTripRises => self.slow_down(MAX_ROUND_TRIP * 9 / 10),
             Event::Restart => {
                 self.state().down_at = Some(sim.now());
                 self.interrupt(
@@ -254,18 +257,18 @@ impl Day {
             Event::Replacement => {
                 let first = index(random, PROCESSES);
                 for turn in 0..PROCESSES {
-                    let day = Arc::clone(self);
+                    let trial = Arc::clone(self);
                     let moment = sim.now().saturating_add(5 * SECOND * turn as u32);
-                    sim.at(moment, move || day.replace((first + turn) % PROCESSES));
+                    sim.at(moment, move || trial.replace((first + turn) % PROCESSES));
                 }
             }
         }
     }
 
-    fn slow_down(&self, shortest_round_trip: Duration) {
+    fn slow_down(&self, min_round_trip: Duration) {
         self.fleet.cluster.network(Network {
-            min_latency: shortest_round_trip / 2,
-            max_latency: LONGEST_ROUND_TRIP / 2,
+            min_latency: min_round_trip / 2,
+            max_latency: MAX_ROUND_TRIP / 2,
             ..Network::default()
         });
     }
@@ -297,7 +300,7 @@ impl Day {
         self.start_process();
     }
 
-    fn check_error(&self, error: &Error) {
+    fn assert_expected_error(&self, error: &Error) {
         self.state().has_failed_calls = true;
         let is_expected = match (error, self.event()) {
             (Error::Lost { .. }, Some(Event::Restart)) => self.may_lose_locks(),
@@ -311,10 +314,10 @@ impl Day {
         }
     }
 
-    fn check_end(&self) {
+    fn assert_finished(&self) {
         let state = self.state();
         let is_served = match self.usage {
-            // The other tries find the lock held.
+            // The remaining `try_acquire` calls find the lock held.
             Usage::Trying => {
                 let was_disturbed = state.has_failed_calls || !state.stopped.is_empty();
                 was_disturbed || state.finished != [None; ROUNDS]
@@ -323,7 +326,7 @@ impl Day {
         };
         if !state.running.is_empty() || !is_served {
             self.recorder
-                .fail(Kind::NoProgress, "the work was not finished");
+                .fail(Kind::NoProgress, "the work did not complete");
         }
         let nodes = self.fleet.nodes().iter().filter(|node| node.is_up());
         if let Some(key) = nodes
@@ -331,57 +334,61 @@ impl Day {
             .find(|key| !key.resource.is_mark())
         {
             self.recorder
-                .fail(Kind::Leftover, format!("{key:?} is left"));
+                .fail(Kind::Leftover, format!("{key:?} was left behind"));
         }
     }
 
-    /// Checks that as many calls work at the same time as the usage allows.
-    fn check_service(self: &Arc<Self>) {
+    /// Asserts that the primitive still admits exactly as many concurrent calls as it should.
+    fn assert_full_capacity(self: &Arc<Self>) {
         let processes = self.state().clients.len();
         let same_name = (processes - PROCESSES..processes).map(|process| (process, "r".to_owned()));
-        self.expect_at_once(same_name, self.usage.at_once(PROCESSES));
-        // This takes long, and does not depend on when the event began.
-        if self.is_distant() && self.recorder.seed() % 16 < 2 {
-            let own_names = (0..60).map(|number| (0, format!("r{number}")));
-            self.expect_at_once(own_names, 60);
+        self.assert_concurrency(same_name, self.usage.max_concurrency(PROCESSES));
+        // Only check a few seeds, since this is slow and independent of when the event started.
+        if self.has_high_latency() && self.recorder.seed() % 16 < 2 {
+            let distinct_names = (0..60).map(|number| (0, format!("r{number}")));
+            self.assert_concurrency(distinct_names, 60);
         }
     }
 
-    /// Starts a call for each process and name. Their work never ends.
-    fn expect_at_once(
+    /// Starts a never-ending call for each process and name, and asserts that exactly `expected` of
+    /// them enter their critical section.
+    fn assert_concurrency(
         self: &Arc<Self>,
         calls: impl Iterator<Item = (usize, String)>,
         expected: usize,
     ) {
         let working = Log::default();
         for (process, name) in calls {
-            let call = self.call_of(process, &name, LAST_ROUND);
-            let day = Arc::clone(self);
+            let call = self.new_call(process, &name, LAST_ROUND);
+            let trial = Arc::clone(self);
             let working = working.clone();
             self.fleet.spawn(async move {
                 let work = || {
                     working.add(());
                     pending().boxed()
                 };
-                if let Err(error) = day.usage.call(call, work).await {
-                    day.recorder.fail(Kind::UnexpectedError, error);
+                if let Err(error) = trial.usage.call(call, work).await {
+                    trial.recorder.fail(Kind::UnexpectedError, error);
                 }
             });
         }
-        let time = if self.is_distant() { 15 } else { 3 };
+        let time = if self.has_high_latency() { 15 } else { 3 };
         self.fleet.sim.advance(time * SECOND);
         if working.len() != expected {
-            let message = format!("{} calls work at once, not {expected}", working.len());
+            let message = format!(
+                "{} calls ran concurrently, expected {expected}",
+                working.len()
+            );
             self.recorder.fail(Kind::NoProgress, message);
         }
     }
 
-    /// Whether the nodes have yet to restart.
+    /// Returns whether the nodes have yet to restart.
     fn is_down(&self) -> bool {
         self.event() == Some(Event::Restart) && !self.fleet.nodes()[0].is_up()
     }
 
-    fn is_distant(&self) -> bool {
+    fn has_high_latency(&self) -> bool {
         matches!(
             self.event(),
             Some(Event::RoundTripVaries | Event::RoundTripRises)
@@ -404,7 +411,7 @@ impl Day {
     }
 }
 
-impl Interceptor for Arc<Day> {
+impl Interceptor for Arc<Trial> {
     async fn call(&self, link: &SimLink, request: &Request) -> Result<Reply, NodeError> {
         self.before_request();
         link.call(request).await
@@ -415,58 +422,62 @@ impl Interceptor for Arc<Day> {
     }
 }
 
-/// The work of a process, until it is finished or dropped.
-struct Working<'a>(&'a Day, usize);
+/// An RAII guard that tracks a process's critical section until it completes or is cancelled.
+struct CriticalSection<'a>(&'a Trial, usize);
 
-impl<'a> Working<'a> {
-    fn start(day: &'a Day, process: usize) -> Self {
-        let mut state = day.state();
-        let idle = day.fleet.sim.now().duration_since(state.free_since);
-        // After the TTL, a reservation or the gate of a dead process can add a little.
-        let limit = if day.may_lose_locks() {
-            day.usage.ttl() + 2 * SECOND
-        } else if day.is_distant() {
-            // Between two runs of a job, all hosts take their turn to read its mark.
-            3 * SECOND + 10 * LONGEST_ROUND_TRIP
+impl<'a> CriticalSection<'a> {
+    fn start(trial: &'a Trial, process: usize) -> Self {
+        let mut state = trial.state();
+        let idle = trial.fleet.sim.now().duration_since(state.free_since);
+        // A dead process's reservation or gate can add a short delay on top of the TTL.
+        let limit = if trial.may_lose_locks() {
+            trial.usage.ttl() + 2 * SECOND
+        } else if trial.has_high_latency() {
+            // Between two runs of a job, every host reads its mark in turn.
+            3 * SECOND + 10 * MAX_ROUND_TRIP
         } else {
             3 * SECOND
         };
         if state.working.is_empty() && idle > limit {
-            day.recorder.fail(
+            trial.recorder.fail(
                 Kind::NoProgress,
-                format!("no process has worked for {idle:?}"),
+                format!("no process made progress for {idle:?}"),
             );
         }
-        // The recorder sees no guard of these.
+        // These usages expose no guard to the recorder, so check mutual exclusion here.
         let is_exclusive = matches!(
-            day.usage,
+            trial.usage,
             Usage::Run | Usage::Job | Usage::PeriodicJob | Usage::Leader | Usage::LeadershipHandle
         );
         if is_exclusive && !state.working.is_empty() {
-            day.recorder
-                .fail(Kind::BodyBesideHolder, "two processes are working");
+            trial.recorder.fail(
+                Kind::BodyOverlapsHolder,
+                "two processes are in the critical section",
+            );
         }
         state.working.insert(process);
-        Self(day, process)
+        Self(trial, process)
     }
 }
 
-impl Drop for Working<'_> {
+impl Drop for CriticalSection<'_> {
     fn drop(&mut self) {
-        let Self(day, process) = self;
-        let mut state = day.state();
-        state.free_since = state.free_since.max(day.fleet.sim.now());
-        let may_stop = day.event() == Some(Event::Restart) && day.may_lose_locks();
+        let Self(trial, process) = self;
+        let mut state = trial.state();
+        state.free_since = state.free_since.max(trial.fleet.sim.now());
+        let may_stop = trial.event() == Some(Event::Restart) && trial.may_lose_locks();
         if state.working.remove(process) && !may_stop {
-            day.recorder.fail(Kind::LockLost, "the work was stopped");
+            trial
+                .recorder
+                .fail(Kind::LockLost, "the work was cancelled");
         }
     }
 }
 
 const PROCESSES: usize = 3;
 const ROUNDS: usize = 2;
-/// The round of the final calls. No process has this number, so none is a writer.
+/// The round used for the final calls. It matches no process index, so none of them is a writer.
 const LAST_ROUND: usize = 2 * PROCESSES;
 /// A quarter of the node timeout.
-const LONGEST_ROUND_TRIP: Duration = Duration::from_millis(500);
+const MAX_ROUND_TRIP: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(90);

@@ -1,8 +1,8 @@
-//! The table of an ordinary day: every way to use the library, with every ordinary event.
+//! Verifies every usage pattern against every routine fault in the simulator.
 //!
-//! It uses the public API with default settings, and checks only what a user would notice. A new
-//! recipe is a new [`Usage`], and a new kind of event is a new [`Event`]. Even seeds have one node,
-//! and odd seeds have three.
+//! These tests use the public API with default settings and check only user-visible behavior. Add a
+//! [`Usage`] to cover a new recipe, or an [`Event`] to cover a new fault. Even seeds use one node
+//! and odd seeds use three, except that minority failures always use three.
 
 mod day;
 mod overload;
@@ -13,38 +13,38 @@ use crate::harness::{Checks, Logging, Recorder, Scenario, scripted, seed_count};
 
 #[test]
 fn all_nodes_stall_briefly() {
-    check_event(Event::ShortStall);
+    assert_tolerates(Event::ShortStall);
 }
 
 #[test]
 fn all_nodes_stall_for_seconds() {
-    check_event(Event::LongStall);
+    assert_tolerates(Event::LongStall);
 }
 
 #[test]
 fn one_of_three_nodes_fails() {
-    check_event(Event::MinorityFails);
+    assert_tolerates(Event::MinorityFails);
 }
 
 #[test]
-fn one_of_three_nodes_fails_and_comes_back() {
-    check_event(Event::MinorityReturns);
+fn one_of_three_nodes_fails_and_recovers() {
+    assert_tolerates(Event::MinorityReturns);
 }
 
 #[test]
-fn the_round_trip_varies() {
-    check_event(Event::RoundTripVaries);
+fn latency_varies() {
+    assert_tolerates(Event::RoundTripVaries);
 }
 
 #[test]
-fn the_round_trip_rises_for_good() {
-    check_event(Event::RoundTripRises);
+fn latency_rises_permanently() {
+    assert_tolerates(Event::RoundTripRises);
 }
 
 #[test]
 #[ignore = "slow"]
-fn the_nodes_get_twice_the_load_that_they_can_serve() {
-    check_column(|usage| {
+fn overload_at_twice_node_capacity() {
+    assert_all_usages_pass(|usage| {
         scripted(|recorder| overload::run(recorder, usage))
             .try_run(seed_count(2, 20))
             .err()
@@ -53,19 +53,20 @@ fn the_nodes_get_twice_the_load_that_they_can_serve() {
 
 #[test]
 fn all_nodes_restart() {
-    check_event(Event::Restart);
+    assert_tolerates(Event::Restart);
 }
 
 #[test]
-fn processes_are_replaced_in_turn() {
-    check_event(Event::Replacement);
+fn rolling_process_restart() {
+    assert_tolerates(Event::Replacement);
 }
 
-/// Lets the event begin at each request of a day without one, in turn.
-fn check_event(event: Event) {
-    check_column(|usage| {
-        let calm = scripted(|recorder| day::run(recorder, usage, None));
-        let requests = calm.run_seed(0, Logging::Hash).events["request"];
+/// Asserts that every usage tolerates the event. The seed selects which request of a fault-free run
+/// triggers it.
+fn assert_tolerates(event: Event) {
+    assert_all_usages_pass(|usage| {
+        let baseline = scripted(|recorder| day::run(recorder, usage, None));
+        let requests = baseline.run_seed(0, Logging::Hash).events["request"];
         let scenario = Scenario {
             workload: |recorder: &Recorder, event| {
                 let request = recorder.seed() / 2 * stride(requests) % requests;
@@ -75,20 +76,20 @@ fn check_event(event: Event) {
             checks: Checks::All,
         };
         let totals = scenario.try_run(seed_count(2 * requests, 20 * requests));
-        totals.map(|totals| totals.expect_any("event")).err()
+        totals.map(|totals| totals.assert_saw("event")).err()
     });
 }
 
-/// A step that spreads the five everyday pairs of seeds over all requests, and in the end reaches
-/// each request.
+/// Returns a stride that spreads the default five seed pairs evenly over the requests and, given
+/// enough seeds, visits every request.
 fn stride(requests: u64) -> u64 {
     let reaches_all =
         |stride: &u64| (1..requests).all(|steps| !(steps * stride).is_multiple_of(requests));
     (requests / 5..).find(reaches_all).unwrap()
 }
 
-fn check_column(failures_of: impl Fn(Usage) -> Option<String>) {
-    let cell = |usage| Some(format!("{usage:?}:\n{}", failures_of(usage)?));
+fn assert_all_usages_pass(run_usage: impl Fn(Usage) -> Option<String>) {
+    let cell = |usage| Some(format!("{usage:?}:\n{}", run_usage(usage)?));
     let failures: Vec<_> = Usage::ALL.into_iter().filter_map(cell).collect();
     assert!(failures.is_empty(), "{}", failures.concat());
 }

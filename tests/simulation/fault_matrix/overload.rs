@@ -1,4 +1,5 @@
-//! The column for overload: three processes use a new name for each call, beside one long hold.
+//! The fault matrix's overload column. Three processes lock a new resource on every call, while one
+//! long-held lock has to survive.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use crate::harness::{Fleet, Kind, Log, MS, Recorder, SECOND};
 
 pub(super) fn run(recorder: &Recorder, usage: Usage) {
     const SERVICE_TIME: Duration = Duration::from_millis(4);
-    const LENGTH: Duration = Duration::from_secs(20);
+    const DURATION: Duration = Duration::from_secs(20);
     let sim = recorder.sim();
     let fleet = Fleet::on(sim, [1, 3][(recorder.seed() % 2) as usize], MS);
     fleet.cluster.service_time(SERVICE_TIME);
@@ -44,7 +45,7 @@ pub(super) fn run(recorder: &Recorder, usage: Usage) {
         });
     };
 
-    // One call of each process shows how much of a node's time a call needs.
+    // Calibrate with one call per process to measure how much node time a call costs.
     for _ in 0..3 {
         start(MS, &Log::default());
     }
@@ -52,22 +53,22 @@ pub(super) fn run(recorder: &Recorder, usage: Usage) {
     let cost = SERVICE_TIME * fleet.nodes()[0].calls().total() as u32 / 3;
 
     let held = Log::default();
-    start(LENGTH - 3 * SECOND, &held);
+    start(DURATION - 3 * SECOND, &held);
     let served = Log::default();
-    let end = sim.now().saturating_add(LENGTH);
+    let end = sim.now().saturating_add(DURATION);
     while sim.now() < end {
         sim.advance(sim.random().between(Duration::ZERO, cost));
         start(MS, &served);
     }
     if held.len() == 0 {
-        recorder.fail(Kind::LockLost, "the long hold has not succeeded");
+        recorder.fail(Kind::LockLost, "the long-running call did not succeed");
     }
-    let share = (cost * served.len() as u32).div_duration_f64(LENGTH);
+    let share = (cost * served.len() as u32).div_duration_f64(DURATION);
     let is_plain = matches!(usage, Usage::Waiting | Usage::Trying | Usage::Run);
     if share == 0.0 || (is_plain && share < 0.5) {
         recorder.fail(
             Kind::NoProgress,
-            format!("the rate has fallen to {share:.2} of the highest"),
+            format!("throughput fell to {share:.2} of capacity"),
         );
     }
 }

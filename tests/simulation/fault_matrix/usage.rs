@@ -1,4 +1,4 @@
-//! The rows of the table.
+//! The usage patterns that form the fault matrix's rows.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -14,7 +14,7 @@ pub(super) enum Usage {
     Waiting,
     Trying,
     Run,
-    SeveralResources,
+    MultiLock,
     Fenced,
     Semaphore,
     ReadersAndWriters,
@@ -25,14 +25,14 @@ pub(super) enum Usage {
     CachedValue,
 }
 
-/// One call of a process.
+/// The parameters for a single call by one process.
 pub(super) struct Call {
     pub(super) recorder: Recorder,
     pub(super) redlock: Redlock,
     pub(super) cache: MemoryCache,
     pub(super) process: usize,
     pub(super) name: String,
-    /// The tick of a job, or the version of a cached value.
+    /// The job's tick or the cached value's version.
     pub(super) round: usize,
     pub(super) timeout: Duration,
 }
@@ -42,7 +42,7 @@ impl Usage {
         Self::Waiting,
         Self::Trying,
         Self::Run,
-        Self::SeveralResources,
+        Self::MultiLock,
         Self::Fenced,
         Self::Semaphore,
         Self::ReadersAndWriters,
@@ -53,12 +53,12 @@ impl Usage {
         Self::CachedValue,
     ];
 
-    /// Whether the work of a round is done by one process for all.
-    pub(super) const fn works_once(self) -> bool {
+    /// Returns whether one process does each round's work on behalf of all of them.
+    pub(super) const fn runs_once(self) -> bool {
         matches!(self, Self::Job | Self::PeriodicJob | Self::CachedValue)
     }
 
-    /// The default TTL of its locks.
+    /// Returns the default lock TTL for this usage.
     pub(super) const fn ttl(self) -> Duration {
         Duration::from_secs(if self.is_job() { 60 } else { 10 })
     }
@@ -67,8 +67,8 @@ impl Usage {
         matches!(self, Self::Job | Self::PeriodicJob)
     }
 
-    /// How many of these calls for one name work at the same time, if none is a writer.
-    pub(super) const fn at_once(self, calls: usize) -> usize {
+    /// Returns how many of `calls` can run concurrently on one resource, assuming none is a writer.
+    pub(super) const fn max_concurrency(self, calls: usize) -> usize {
         match self {
             Self::Semaphore => PERMITS,
             Self::ReadersAndWriters => calls,
@@ -76,7 +76,7 @@ impl Usage {
         }
     }
 
-    /// Makes the call, and does the work under its protection.
+    /// Runs `work` under this usage's locking primitive.
     pub(super) async fn call(
         self,
         call: Call,
@@ -100,7 +100,7 @@ impl Usage {
                 None => return Ok(()),
             },
             Self::Run => return lock.run(|_| work()).await,
-            Self::SeveralResources => {
+            Self::MultiLock => {
                 let lock = redlock.lock_all([name.clone(), format!("{name}:{process}")]);
                 (lock.timeout(timeout).await?, Access::Exclusive)
             }

@@ -1,3 +1,5 @@
+//! Fault injection for the fencing tests, including arbitrary clock jumps and key eviction.
+
 use std::time::Duration;
 
 use redlock_core::{Fence, Moment, Token, Ttl};
@@ -6,7 +8,7 @@ use redlock_testkit::{MemoryNode, NodeExt, SimClient, SimCluster, SimRandom, Sim
 use super::{FenceCounters, MS, protected_resource::named};
 use crate::harness::index;
 
-/// Schedules the faults of nodes and clients.
+/// Schedules node and client faults.
 pub(super) fn schedule(
     sim: &SimRuntime,
     cluster: &SimCluster,
@@ -29,13 +31,13 @@ pub(super) fn schedule(
             0 => sim.at(start, move || node.step_clock_forward(jump)),
             1 => sim.at(start, move || node.step_clock_back(jump)),
             2 => sim.at(start, move || node.set_clock_rate(rate)),
-            3 => between(
+            3 => schedule_outage(
                 sim,
                 node,
                 (start, MemoryNode::crash),
                 (end, MemoryNode::restart),
             ),
-            4 => between(
+            4 => schedule_outage(
                 sim,
                 node,
                 (start, MemoryNode::hang),
@@ -61,9 +63,9 @@ pub(super) fn schedule(
     }
 }
 
-/// Moves the counters an hour ahead of the clocks. They then grow in steps of one, so the clocks
-/// cannot hide two holders that would get the same token.
-pub(super) fn outrun_the_clocks(sim: &SimRuntime, cluster: &SimCluster) {
+/// Moves the fence counters an hour ahead of the clocks. From then on they increment by one, so an
+/// advancing clock can't mask a bug that gives two holders the same token.
+pub(super) fn advance_counters_past_clocks(sim: &SimRuntime, cluster: &SimCluster) {
     let (name, token) = (named("r"), Token::from_bytes("earlier").unwrap());
     for node in cluster.nodes() {
         node.step_clock_forward(DAY / 24);
@@ -74,7 +76,7 @@ pub(super) fn outrun_the_clocks(sim: &SimRuntime, cluster: &SimCluster) {
     }
 }
 
-/// Deletes keys all the time, as if clocks jumped forward.
+/// Schedules frequent key evictions, which mimic forward clock jumps.
 pub(super) fn schedule_evictions(sim: &SimRuntime, cluster: &SimCluster, ttl: Duration) {
     let random = sim.random();
     for _ in 0..400 {
@@ -86,17 +88,17 @@ pub(super) fn schedule_evictions(sim: &SimRuntime, cluster: &SimCluster, ttl: Du
     }
 }
 
-/// A change of a node, and when it happens.
+/// A node state change and the time to apply it.
 type Change = (Moment, fn(&MemoryNode));
 
-fn between(sim: &SimRuntime, node: MemoryNode, begin: Change, end: Change) {
+fn schedule_outage(sim: &SimRuntime, node: MemoryNode, begin: Change, end: Change) {
     let failed = node.clone();
     sim.at(begin.0, move || begin.1(&node));
     sim.at(end.0, move || end.1(&failed));
 }
 
-/// Usually a few TTLs, but sometimes so far that the node considers other nodes' fences
-/// implausible.
+/// Draws a clock jump. It's usually a few TTLs, but occasionally so large that the node considers
+/// other nodes' fencing tokens implausible.
 fn clock_jump(random: &SimRandom, ttl: Duration) -> Duration {
     if random.chance(0.1) {
         DAY * 2

@@ -1,6 +1,8 @@
-//! Fencing tokens without any assumption about time: clocks jump and run at any rate, holders are
-//! frozen for longer than their lease, and messages are late and duplicated. There can be several
-//! holders at the same time, but a resource that checks fences loses no update.
+//! Verifies in the simulator that fencing tokens are safe without any timing assumptions.
+//!
+//! Clocks jump and run at arbitrary rates, holders are paused past their lease, and messages are
+//! delayed and duplicated. Mutual exclusion can fail under these conditions, but a resource that
+//! checks fencing tokens must never lose an update.
 
 mod faults;
 mod protected_resource;
@@ -16,7 +18,7 @@ use self::protected_resource::{ProtectedResource, UNFENCED, named};
 use crate::harness::{Checks, Kind, Recorder, Scenario, index, seed_count};
 
 #[test]
-fn fences_grow_and_prevent_lost_updates_without_timing_assumptions() {
+fn fencing_tokens_increase_and_prevent_lost_updates() {
     let scenario = Scenario {
         workload: run,
         faults: FenceCounters::Kept,
@@ -24,15 +26,15 @@ fn fences_grow_and_prevent_lost_updates_without_timing_assumptions() {
     };
     let totals = scenario.run(seed_count(2_000, 5_000));
     if totals.seeds >= 100 {
-        // The test is only meaningful if the lock alone loses updates often enough.
+        // The test is only meaningful if updates are regularly lost without fencing.
         assert!(totals.count("run with lost updates") >= totals.seeds / 5);
         assert!(totals.count("write rejected") >= totals.seeds / 5);
         assert!(totals.count("acquired") >= totals.seeds * 5);
     }
 }
 
-/// A client that has already seen a larger fence gets an error. For other clients, the history
-/// check finds the fences out of order.
+/// A client that has already seen a higher fencing token gets an error. For other clients, the
+/// history checker finds the tokens out of order.
 #[test]
 #[ignore = "slow"]
 fn lost_fence_counters_are_detected() {
@@ -42,7 +44,7 @@ fn lost_fence_counters_are_detected() {
             faults: FenceCounters::Lost,
             checks: Checks::Only(kind),
         };
-        scenario.expect_violation(500);
+        scenario.assert_finds_violation(500);
     }
 }
 
@@ -63,8 +65,8 @@ struct Worker {
     history: History,
     resource: ProtectedResource,
     ttl: Duration,
-    /// The probability that a holder releases its lock at once.
-    idle: f64,
+    /// The probability that a holder releases immediately, without writing.
+    idle_probability: f64,
     recorder: Recorder,
 }
 
@@ -74,7 +76,7 @@ pub(crate) fn run(recorder: &Recorder, counters: FenceCounters) {
     let ttl = random.between(MS * 20, MS * 100);
     let cluster = SimCluster::new(&sim, [1, 3, 3, 3, 3, 5][index(random, 6)]);
     if random.chance(0.75) {
-        faults::outrun_the_clocks(&sim, &cluster);
+        faults::advance_counters_past_clocks(&sim, &cluster);
     }
     let keys_are_evicted = random.chance(0.3);
     cluster.network(if keys_are_evicted {
@@ -102,18 +104,18 @@ pub(crate) fn run(recorder: &Recorder, counters: FenceCounters) {
                 .random(Arc::new(SimRandom::new(random.next_u64())))
                 .runtime(client.to_runtime())
                 .build()
-                .expect("the settings are valid"),
+                .expect("settings should be valid"),
             sim: sim.clone(),
             client,
             number,
             history: history.clone(),
             resource: resource.clone(),
             ttl,
-            idle: if keys_are_evicted { 0.7 } else { 0.0 },
+            idle_probability: if keys_are_evicted { 0.7 } else { 0.0 },
             recorder: recorder.clone(),
         });
-    let ends: Vec<_> = workers.map(Worker::start).collect();
-    sim.block_on(join_all(ends));
+    let tasks: Vec<_> = workers.map(Worker::start).collect();
+    sim.block_on(join_all(tasks));
     let mut lost_updates = 0;
     for anomaly in history.check() {
         match anomaly {
@@ -133,39 +135,39 @@ pub(crate) fn run(recorder: &Recorder, counters: FenceCounters) {
 }
 
 impl Worker {
-    /// Runs as a task of its client.
+    /// Spawns the worker on its client.
     fn start(self) -> oneshot::Receiver<()> {
-        let (end, ended) = oneshot::channel();
+        let (done, finished) = oneshot::channel();
         let client = self.client.clone();
         let work = async move {
             let mut acquired = 0;
-            for _ in 0..MOST_ATTEMPTS {
+            for _ in 0..MAX_ATTEMPTS {
                 acquired += u32::from(self.acquire_and_write().await);
-                if acquired == ENOUGH {
+                if acquired == MAX_ACQUISITIONS {
                     break;
                 }
             }
-            drop(end);
+            drop(done);
         };
-        client.spawn(work).expect("the simulation runs");
-        ended
+        client.spawn(work).expect("simulation should be running");
+        finished
     }
 
-    /// Returns whether the lock was acquired.
+    /// Tries to acquire the lock and update the resource. Returns whether the lock was acquired.
     async fn acquire_and_write(&self) -> bool {
         let requested = self.sim.now();
         let lock = self.redlock.lock("r").fenced();
         let guard = match lock.try_acquire().await {
             Ok(Some(guard)) => guard,
             Ok(None) => {
-                self.pause().await;
+                self.random_delay().await;
                 return false;
             }
             Err(error) => {
                 if let Error::FenceRegression { .. } = error {
                     self.recorder.fail(Kind::FenceRegression, &error);
                 }
-                self.pause().await;
+                self.random_delay().await;
                 return false;
             }
         };
@@ -176,33 +178,33 @@ impl Worker {
         self.history
             .grant(Grant::new(client, named("r"), fence, requested, granted));
         self.recorder.saw("acquired");
-        if self.random().chance(self.idle) {
+        if self.random().chance(self.idle_probability) {
             drop(guard.release().await);
             return true;
         }
-        // The holder does not check whether the lock is still valid. Fences must make up for that.
+        // Deliberately skip checking that the lock is still valid, and rely on fencing alone.
         for _ in 0..=self.random().below(2) {
             let counters = self.resource.read(fence).await;
             if self.random().chance(0.2) {
                 self.client
                     .freeze(self.random().between(self.ttl, self.ttl * 3));
             }
-            self.pause().await;
+            self.random_delay().await;
             if !self.resource.write(self.number, fence, counters).await {
                 self.recorder.saw("write rejected");
             }
         }
         match self.random().below(4) {
-            // The lock expires.
+            // Let the lock expire.
             0 => drop(guard.into_lease()),
             1 => drop(guard),
             _ => drop(guard.release().await),
         }
-        self.pause().await;
+        self.random_delay().await;
         true
     }
 
-    async fn pause(&self) {
+    async fn random_delay(&self) {
         self.client
             .sleep(self.random().between(Duration::ZERO, self.ttl / 4))
             .await;
@@ -214,7 +216,7 @@ impl Worker {
 }
 
 fn slow_network(random: &SimRandom, ttl: Duration) -> Network {
-    let up_to = |most: f64| most * random.between(Duration::ZERO, MS * 1000).as_secs_f64();
+    let up_to = |max: f64| max * random.between(Duration::ZERO, MS * 1000).as_secs_f64();
     Network {
         min_latency: MS / 10,
         max_latency: ttl / 10,
@@ -230,8 +232,8 @@ fn slow_network(random: &SimRandom, ttl: Duration) -> Network {
     }
 }
 
-/// Most messages are fast, so that many events can overtake a delayed one. Every request is
-/// duplicated.
+/// Returns a network that duplicates every request. Most messages are fast, so many events can
+/// overtake a delayed one.
 fn fast_network(ttl: Duration) -> Network {
     Network {
         min_latency: ttl / 200,
@@ -244,9 +246,9 @@ fn fast_network(ttl: Duration) -> Network {
     }
 }
 
-const MOST_ATTEMPTS: u32 = 25;
+const MAX_ATTEMPTS: u32 = 25;
 
-/// A client stops after it has had the lock this often.
-const ENOUGH: u32 = 4;
+/// A client stops after this many acquisitions.
+const MAX_ACQUISITIONS: u32 = 4;
 
 const MS: Duration = Duration::from_millis(1);

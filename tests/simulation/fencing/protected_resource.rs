@@ -1,3 +1,5 @@
+//! A simulated external resource for comparing fenced and unfenced writes.
+
 use std::{
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -8,10 +10,9 @@ use redlock_core::Resource;
 use redlock_testkit::SimRuntime;
 use redlocks_tests::history::{History, Outcome, Update, Write};
 
-/// Two counters that clients read and write while they hold a lock. One of them checks fencing
-/// tokens.
+/// Two counters that clients read and write under a lock. Only one checks fencing tokens.
 ///
-/// Clients reach the counters over a separate network, which delays messages but never loses them.
+/// Clients reach the counters over a separate network, which delays messages but never drops them.
 #[derive(Clone)]
 pub(super) struct ProtectedResource {
     sim: SimRuntime,
@@ -23,12 +24,12 @@ pub(super) struct ProtectedResource {
 #[derive(Default)]
 struct State {
     fenced: u64,
-    /// The largest fence of all reads and writes.
-    largest_fence: u64,
+    /// The highest fencing token seen in any read or write.
+    max_fence: u64,
     unfenced: u64,
 }
 
-/// What a client has read.
+/// The values that a client read.
 #[derive(Clone, Copy)]
 pub(super) struct Counters {
     /// `None` if the read was rejected.
@@ -50,12 +51,12 @@ impl ProtectedResource {
 
     /// Reads both counters.
     ///
-    /// After this read, the fenced counter rejects smaller fences. If only writes were checked, an
-    /// earlier holder could still write after the next holder has read.
+    /// After this read, the fenced counter rejects lower fencing tokens. If only writes were
+    /// checked, a stale holder could still write after its successor's read.
     pub(super) async fn read(&self, fence: u64) -> Counters {
         self.send(move |state, _| {
-            let fenced = (fence >= state.largest_fence).then(|| {
-                state.largest_fence = fence;
+            let fenced = (fence >= state.max_fence).then(|| {
+                state.max_fence = fence;
                 state.fenced
             });
             Counters {
@@ -66,7 +67,7 @@ impl ProtectedResource {
         .await
     }
 
-    /// Increases both counters. Returns whether the fenced one has accepted the write.
+    /// Increments both counters and returns whether the fenced one accepted the write.
     pub(super) async fn write(&self, client: usize, fence: u64, read: Counters) -> bool {
         self.send(move |state, history| {
             let client: Arc<str> = Arc::from(format!("client {client}"));
@@ -78,16 +79,16 @@ impl ProtectedResource {
             let Some(fenced) = read.fenced else {
                 return false;
             };
-            let accepted = fence >= state.largest_fence;
+            let accepted = fence >= state.max_fence;
             let outcome = if accepted {
                 Outcome::Done
             } else {
                 Outcome::Refused
             };
             if accepted {
-                (state.largest_fence, state.fenced) = (fence, fenced + 1);
-                // Rejected writes are left out, because the history does not contain the fences of
-                // reads.
+                (state.max_fence, state.fenced) = (fence, fenced + 1);
+                // Only record accepted writes, because the history doesn't track the fencing tokens
+                // used by reads.
                 history.write(Write::new(
                     Arc::clone(&client),
                     named(FENCED),
@@ -101,7 +102,7 @@ impl ProtectedResource {
         .await
     }
 
-    /// Sends a request. It arrives even if this future is dropped.
+    /// Sends a request, which is delivered even if this future is dropped.
     async fn send<T: Send + 'static>(
         &self,
         request: impl FnOnce(&mut State, &History) -> T + Send + 'static,
@@ -119,22 +120,22 @@ impl ProtectedResource {
             // The caller may have dropped its future.
             resource.sim.at(arrival, move || drop(sender.send(result)));
         });
-        reply.await.expect("no message is lost")
+        reply.await.expect("reply should be delivered")
     }
 
     fn latency(&self) -> Duration {
         let random = self.sim.random();
-        let longest = if random.chance(0.1) {
+        let max = if random.chance(0.1) {
             self.max_latency
         } else {
             self.max_latency / 20
         };
-        random.between(Duration::ZERO, longest)
+        random.between(Duration::ZERO, max)
     }
 }
 
 pub(super) fn named(name: &str) -> Resource {
-    Resource::new(name).expect("it is not empty")
+    Resource::new(name).expect("name should not be empty")
 }
 
 pub(super) const FENCED: &str = "fenced";

@@ -1,4 +1,4 @@
-//! Runs a scenario with many seeds.
+//! The scenario driver, which runs a workload across many seeds and reports the failures.
 
 use std::{
     collections::BTreeMap,
@@ -14,43 +14,43 @@ use std::{
 use super::recorder::RunOutcome;
 use super::{Kind, Recorder, Violation};
 
-/// A workload, the faults under which it runs, and the rules that it must keep.
+/// A workload, the faults to inject and the checks to apply.
 pub(crate) struct Scenario<W: Fn(&Recorder, F), F> {
-    /// Executes one run, and reports to the recorder.
+    /// Executes one run and reports to the recorder.
     pub(crate) workload: W,
     /// Passed to the workload. Usually a function that draws or schedules the faults.
     pub(crate) faults: F,
     pub(crate) checks: Checks,
 }
 
-/// The violations that count in a scenario. A workload may also stop early at any other one.
+/// Selects which violations fail a scenario. A workload may still stop early on an ignored one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Checks {
     All,
     Only(Kind),
-    /// All but this kind, which the faults are expected to cause.
+    /// Everything except this kind, which the faults are expected to cause.
     Except(Kind),
 }
 
-/// Whether a run keeps the lines of its log, or only their hash.
+/// Whether a run keeps its full log or only a hash.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Logging {
     Hash,
     Lines,
 }
 
-/// The sums over the seeds of a scenario. They are all zero in a replay.
+/// Counters summed over a scenario's seeds. All are zero when replaying a single seed.
 #[derive(Debug, Default)]
 pub(crate) struct Totals {
     pub(crate) seeds: u64,
-    /// The number of seeds with a violation, even one that the checks leave out.
+    /// The number of seeds with any violation, including those that the checks ignore.
     pub(crate) violating_seeds: u64,
     steps: u64,
     events: BTreeMap<&'static str, u64>,
 }
 
 impl<W: Fn(&Recorder, F) + Sync, F: Copy + Sync> Scenario<W, F> {
-    /// Runs this many seeds, and panics if one violates a check.
+    /// Runs the given number of seeds, panicking if any of them fails a check.
     #[track_caller]
     pub(crate) fn run(&self, seeds: u64) -> Totals {
         match self.try_run(seeds) {
@@ -59,27 +59,27 @@ impl<W: Fn(&Recorder, F) + Sync, F: Copy + Sync> Scenario<W, F> {
         }
     }
 
-    /// Like `run`, but returns the failures, each with a command that replays it.
+    /// Runs the seeds like `run`, but returns the failures, each with a command to replay it.
     pub(crate) fn try_run(&self, seeds: u64) -> Result<Totals, String> {
-        let (totals, failures) = self.explore(seeds, MOST_FAILURES);
+        let (totals, failures) = self.explore(seeds, MAX_FAILURES);
         println!("{totals:#?}");
         if failures.is_empty() {
             Ok(totals)
         } else {
-            Err(explain(&failures))
+            Err(format_failures(&failures))
         }
     }
 
-    /// Panics unless one of the seeds violates a check. This shows that the check can fail.
+    /// Asserts that at least one seed fails a check, which shows that the check isn't vacuous.
     #[track_caller]
-    pub(crate) fn expect_violation(&self, seeds: u64) {
+    pub(crate) fn assert_finds_violation(&self, seeds: u64) {
         let (_, failures) = self.explore(seeds, 1);
         assert!(!failures.is_empty(), "no seed violates {:?}", self.checks);
         let has_panicked = failures
             .values()
             .flatten()
             .any(|found| found.kind == Kind::Assertion);
-        assert!(!has_panicked, "{}", explain(&failures));
+        assert!(!has_panicked, "{}", format_failures(&failures));
     }
 
     pub(crate) fn run_seed(&self, seed: u64, logging: Logging) -> RunOutcome {
@@ -89,14 +89,15 @@ impl<W: Fn(&Recorder, F) + Sync, F: Copy + Sync> Scenario<W, F> {
         }
         let workload = AssertUnwindSafe(|| (self.workload)(&recorder, self.faults));
         if catch_unwind(workload).is_err() {
-            recorder.fail(Kind::Assertion, "a panic, see above");
+            recorder.fail(Kind::Assertion, "the workload panicked, see above");
         }
         recorder.finish()
     }
 
-    /// Runs seeds until `most_failures` have failed. With `SEED`, runs that one and prints its log.
-    fn explore(&self, seeds: u64, most_failures: usize) -> (Totals, Failures) {
-        if let Some(seed) = number_from_environment("SEED") {
+    /// Runs seeds, stopping early after `max_failures` failures. If `SEED` is set, replays only
+    /// that seed and prints its log.
+    fn explore(&self, seeds: u64, max_failures: usize) -> (Totals, Failures) {
+        if let Some(seed) = env_number("SEED") {
             let outcome = self.run_seed(seed, Logging::Lines);
             for line in &outcome.log {
                 print_uncaptured(format_args!("{line}"));
@@ -117,7 +118,7 @@ impl<W: Fn(&Recorder, F) + Sync, F: Copy + Sync> Scenario<W, F> {
             if let Some(violations) = self.checks.failure(&outcome) {
                 failures.insert(seed, violations);
             }
-            if failures.len() >= most_failures {
+            if failures.len() >= max_failures {
                 break;
             }
         };
@@ -130,7 +131,7 @@ impl<W: Fn(&Recorder, F) + Sync, F: Copy + Sync> Scenario<W, F> {
     }
 }
 
-/// A scenario whose workload causes its own faults, step by step.
+/// Creates a scenario whose workload injects its own faults.
 pub(crate) fn scripted(
     script: impl Fn(&Recorder) + Sync,
 ) -> Scenario<impl Fn(&Recorder, ()) + Sync, ()> {
@@ -141,23 +142,23 @@ pub(crate) fn scripted(
     }
 }
 
-/// The number of seeds that a test runs, given those for `SIM_SEEDS=gate` and `SIM_SEEDS=all`.
+/// Returns how many seeds to run, given the test's counts for `SIM_SEEDS=gate` and `SIM_SEEDS=all`.
 pub(crate) fn seed_count(gate: u64, all: u64) -> u64 {
     match std::env::var("SIM_SEEDS").as_deref() {
         Ok("gate") => gate,
         Ok("all") => all,
-        _ => number_from_environment("SIM_SEEDS").unwrap_or(FEW_SEEDS),
+        _ => env_number("SIM_SEEDS").unwrap_or(DEFAULT_SEEDS),
     }
 }
 
-/// Prints a line that the test harness does not capture.
+/// Prints a line, bypassing the test harness's output capture.
 pub(crate) fn print_uncaptured(line: fmt::Arguments<'_>) {
     use std::io::Write;
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
 impl Checks {
-    /// The violations that fail the run. A panic always does.
+    /// Returns the violations that fail the run, which always include panics.
     fn failure(self, outcome: &RunOutcome) -> Option<Vec<Violation>> {
         let fails = |found: &&Violation| match self {
             Self::All => true,
@@ -170,26 +171,26 @@ impl Checks {
 }
 
 impl Totals {
-    /// How often an event has occurred.
+    /// Returns how many times an event occurred.
     pub(crate) fn count(&self, event: &str) -> u64 {
         self.events.get(event).copied().unwrap_or(0)
     }
 
-    /// Checks that an event has occurred, except in a replay.
+    /// Asserts that an event occurred at least once. Skipped when replaying a seed.
     #[track_caller]
-    pub(crate) fn expect_any(&self, event: &str) {
+    pub(crate) fn assert_saw(&self, event: &str) {
         assert!(
             self.seeds == 0 || self.count(event) > 0,
-            "{event:?} has not occurred"
+            "{event:?} never occurred"
         );
     }
 
-    /// Checks that all events have occurred, if there were at least a thousand seeds.
+    /// Asserts that every event occurred. Skipped if fewer than 1,000 seeds ran.
     #[track_caller]
-    pub(crate) fn expect_events(&self, events: &[&str]) {
+    pub(crate) fn assert_saw_all(&self, events: &[&str]) {
         if self.seeds >= 1000 {
             for event in events {
-                self.expect_any(event);
+                self.assert_saw(event);
             }
         }
     }
@@ -204,10 +205,10 @@ impl Totals {
     }
 }
 
-/// The violations of each seed that has failed.
+/// Violations by failing seed.
 type Failures = BTreeMap<u64, Vec<Violation>>;
 
-fn explain(failures: &Failures) -> String {
+fn format_failures(failures: &Failures) -> String {
     // The test harness names each thread after its test.
     let thread = thread::current();
     let test = thread.name().unwrap_or_default();
@@ -224,7 +225,7 @@ fn explain(failures: &Failures) -> String {
     text
 }
 
-fn number_from_environment(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(
         text.parse()
@@ -232,6 +233,6 @@ fn number_from_environment(name: &str) -> Option<u64> {
     )
 }
 
-const FEW_SEEDS: u64 = 10;
+const DEFAULT_SEEDS: u64 = 10;
 const THREADS: usize = 2;
-const MOST_FAILURES: usize = 5;
+const MAX_FAILURES: usize = 5;

@@ -1,4 +1,4 @@
-//! Node and client faults. Network faults are configured separately.
+//! Node and client fault injection. Network faults are configured separately.
 
 use std::{
     sync::{
@@ -13,12 +13,12 @@ use redlock_testkit::{SimClient, SimCluster, SimLink, SimRuntime};
 
 use super::{BrokenAssumption, Settings, index};
 
-/// When each client was frozen. Time limits are extended by these times.
+/// The intervals during which each client was frozen, which don't count toward time limits.
 #[derive(Clone, Default)]
 pub(crate) struct FreezeLog(Arc<Mutex<Vec<(usize, Moment, Moment)>>>);
 
 impl FreezeLog {
-    /// How long a client was frozen between two moments.
+    /// Returns how long a client was frozen between `from` and `to`.
     pub(crate) fn frozen(&self, client: usize, from: Moment, to: Moment) -> Duration {
         let freezes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let overlap = |&(frozen, start, end): &(usize, Moment, Moment)| {
@@ -39,20 +39,20 @@ impl FreezeLog {
     }
 }
 
-/// Schedules the faults of a run. No fault begins after `over` was set.
+/// Schedules a run's faults. No new fault starts once `stopped` is set.
 pub(crate) fn schedule(
     sim: &SimRuntime,
     settings: &Settings,
     cluster: &SimCluster,
     clients: &[(SimClient, Vec<SimLink>)],
-    over: &Arc<AtomicBool>,
+    stopped: &Arc<AtomicBool>,
 ) -> FreezeLog {
     let freezes = FreezeLog::default();
     let random = sim.random();
     let at = |moment, fault: Box<dyn FnOnce() + Send>| {
-        let over = Arc::clone(over);
+        let stopped = Arc::clone(stopped);
         sim.at(moment, move || {
-            if !over.load(Ordering::Relaxed) {
+            if !stopped.load(Ordering::Relaxed) {
                 fault();
             }
         });
@@ -89,7 +89,7 @@ pub(crate) fn schedule(
                 let freezes = freezes.clone();
                 let sim = sim.clone();
                 let freeze = move || {
-                    // This may be later than `start`, because another client has stalled.
+                    // This can run later than `start` if another client stalled.
                     freezes.add(number, sim.now(), sim.now().saturating_add(duration));
                     client.freeze(duration);
                 };
@@ -119,14 +119,14 @@ fn break_assumption(
         sim.at(at, move || {
             for node in nodes {
                 match broken {
-                    BrokenAssumption::NoClockJumps => node.step_clock_forward(ttl),
-                    BrokenAssumption::NoDataLoss => {
+                    BrokenAssumption::ClockJump => node.step_clock_forward(ttl),
+                    BrokenAssumption::DataLoss => {
                         node.crash_with_data_loss();
                         node.restart();
                     }
-                    BrokenAssumption::SmallDrift => node.set_clock_rate(1.3),
+                    BrokenAssumption::ExcessiveDrift => node.set_clock_rate(1.3),
                     // Nothing to schedule: the links are already set up to refuse releases.
-                    BrokenAssumption::ReleasesAreExecuted => {}
+                    BrokenAssumption::IgnoredRelease => {}
                 }
             }
         });

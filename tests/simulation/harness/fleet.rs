@@ -1,4 +1,4 @@
-//! Processes and nodes for scenarios that are written by hand.
+//! A fixture that provides simulated nodes and processes for handwritten scenarios.
 
 use std::{
     sync::{Arc, Mutex},
@@ -14,16 +14,16 @@ use redlock_testkit::{MemoryNode, Network, SimCluster, SimRandom, SimRuntime};
 
 use super::WithoutNotifications;
 
-/// Nodes, and the processes that use them.
+/// A simulated cluster and the processes that use it.
 pub(crate) struct Fleet {
     pub(crate) sim: SimRuntime,
     pub(crate) cluster: SimCluster,
-    /// `None` if the driver ends the simulation.
+    /// `None` if the driver is responsible for shutting down the simulation.
     _shut_down: Option<ShutDownOnDrop>,
 }
 
 impl Fleet {
-    /// Each message takes up to a tenth less than `latency`.
+    /// Creates a fleet in which each message takes 90% to 100% of `latency`.
     pub(crate) fn new(nodes: usize, latency: Duration) -> Self {
         Self::with_seed(1, nodes, latency)
     }
@@ -36,7 +36,7 @@ impl Fleet {
         }
     }
 
-    /// A fleet in the simulation of a scenario.
+    /// Creates a fleet in a scenario's existing simulation.
     pub(crate) fn on(sim: &SimRuntime, nodes: usize, latency: Duration) -> Self {
         let cluster = SimCluster::new(sim, nodes);
         let min_latency = latency * 9 / 10;
@@ -56,14 +56,16 @@ impl Fleet {
         self.cluster.nodes()
     }
 
-    /// A process that is this much further from the nodes than the others.
-    pub(crate) fn builder(&self, distance: Duration) -> RedlockBuilder {
+    /// Returns a builder for a process whose links have additional latency.
+    pub(crate) fn builder(&self, extra_latency: Duration) -> RedlockBuilder {
         let links = self.cluster.links();
-        links.iter().for_each(|link| link.extra_latency(distance));
+        links
+            .iter()
+            .for_each(|link| link.extra_latency(extra_latency));
         self.builder_on(links)
     }
 
-    /// A process that gets no notifications.
+    /// Returns a builder for a process that receives no notifications and has to poll.
     pub(crate) fn polling(&self) -> RedlockBuilder {
         self.builder_on(
             self.cluster
@@ -88,7 +90,7 @@ impl Fleet {
         self.builder(Duration::ZERO).build().unwrap()
     }
 
-    /// Acquires a lock, and waits until all nodes have its key.
+    /// Acquires a lock and waits for its key to reach every node.
     pub(crate) fn acquire(&self, lock: Lock) -> Guard {
         let guard = self.sim.block_on(lock.into_future()).unwrap();
         self.sim.advance(2 * MS);
@@ -99,34 +101,37 @@ impl Fleet {
         self.sim.spawn(task).unwrap();
     }
 
-    /// Starts processes that hold a lock for 2 ms, again and again. Returns the times of their
-    /// turns.
+    /// Spawns processes that repeatedly acquire a lock and hold it for 2 ms. Returns a log of their
+    /// acquisition times.
     pub(crate) fn keep_busy(&self, processes: usize, lock: fn(&Redlock) -> Lock) -> Log<Moment> {
-        let turns = Log::default();
+        let acquisitions = Log::default();
         for _ in 0..processes {
             let lock = lock(&self.process());
             let sim = self.sim.clone();
-            let turns = turns.clone();
+            let acquisitions = acquisitions.clone();
             self.spawn(async move {
                 loop {
                     let _guard = lock.clone().await.unwrap();
-                    turns.add(sim.now());
+                    acquisitions.add(sim.now());
                     sim.sleep(2 * MS).await;
                 }
             });
         }
-        turns
+        acquisitions
     }
 
-    /// Polls a future that must still be waiting after this time.
-    pub(crate) fn poll_for(&self, time: Duration, future: &mut (impl Future + Unpin)) {
-        let ended = self
+    /// Polls a future for `duration` and asserts that it's still pending.
+    pub(crate) fn poll_for(&self, duration: Duration, future: &mut (impl Future + Unpin)) {
+        let result = self
             .sim
-            .block_on(select(future, self.sim.sleep(time).boxed()));
-        assert!(matches!(ended, Either::Right(_)), "it has stopped waiting");
+            .block_on(select(future, self.sim.sleep(duration).boxed()));
+        assert!(
+            matches!(result, Either::Right(_)),
+            "future should still be pending"
+        );
     }
 
-    /// Returns how long a future takes, which must be less than a minute.
+    /// Returns how long a future takes to complete, giving up after a minute.
     pub(crate) fn time(&self, future: impl Future<Output = ()>) -> Duration {
         let start = self.sim.now();
         let limit = self.sim.sleep(60 * SECOND).boxed();
@@ -135,7 +140,7 @@ impl Fleet {
     }
 }
 
-/// What tasks have recorded.
+/// A shared list that tasks append their observations to.
 pub(crate) struct Log<T>(Arc<Mutex<Vec<T>>>);
 
 impl<T> Log<T> {

@@ -1,4 +1,5 @@
-//! The checks for too many holders, and for a holder that comes before the promised end of another.
+//! The mutual exclusion checker, which detects excess holders and acquisitions within another
+//! holder's promised validity.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +11,22 @@ use super::{CLOCK_ERROR, Kind, Violation};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     Exclusive,
-    /// One of this many permits.
+    /// One permit from a semaphore with the given capacity.
     Permit(usize),
     Read,
     Write,
 }
 
-/// One guard of a task or a process.
+/// A guard held by a task or process.
 pub(super) struct Hold {
     holder: usize,
     access: Access,
     token: Token,
     signal: LossSignal,
-    /// The resource is held until then even without the guard.
+    /// The resource stays held until this time, even without the guard.
     kept_until: Moment,
-    /// The latest end that `remaining` has reported. The holder may rely on it after a loss.
+    /// The latest expiry that `remaining` has reported. The holder may rely on it even after a
+    /// loss.
     promised_until: Moment,
 }
 
@@ -32,8 +34,8 @@ pub(super) struct Hold {
 #[derive(Default)]
 pub(super) struct Holders {
     holds: BTreeMap<String, Vec<Hold>>,
-    /// If nodes lose their data, a lock can lose its majority before the promised end.
-    pub(super) nodes_lose_data: bool,
+    /// Whether nodes can lose data, which can cost a lock its quorum within its promised validity.
+    pub(super) allow_data_loss: bool,
 }
 
 impl Hold {
@@ -52,9 +54,9 @@ impl Hold {
         self.signal.is_valid() || now < self.kept_until
     }
 
-    /// Why the lock was lost, if it has ended that way before its promised end.
+    /// Returns the loss reason if the lock was lost and its promised validity hasn't yet elapsed.
     fn early_loss(&self, now: Moment) -> Option<LossReason> {
-        // `reason` would change a lock that has expired unnoticed, but this one has not expired.
+        // `reason` mutates a lock that has expired unnoticed, so only call it before expiry.
         let has_ended_early = !self.signal.is_valid() && now < self.promised_until;
         has_ended_early.then(|| self.signal.reason())?
     }
@@ -67,8 +69,8 @@ impl Holders {
         }
     }
 
-    /// Records what each guard promises now, and forgets the holds that have ended.
-    pub(super) fn note_promises(&mut self, now: Moment) {
+    /// Records each guard's currently promised validity and discards finished holds.
+    pub(super) fn record_promises(&mut self, now: Moment) {
         self.holds.retain(|_, holds| {
             for hold in holds.iter_mut() {
                 // The holder's clock may be fast.
@@ -80,7 +82,8 @@ impl Holders {
         });
     }
 
-    /// A holder that releases a lost lock no longer relies on it.
+    /// Waives the promised validity, since a holder that releases a lost lock no longer relies on
+    /// it.
     pub(super) fn give_up(&mut self, token: &Token) {
         for hold in self.holds.values_mut().flatten() {
             if hold.token == *token {
@@ -89,41 +92,41 @@ impl Holders {
         }
     }
 
-    /// Adds a hold, and returns a violation if there are now too many. Checking here is enough,
-    /// because an invalid guard never becomes valid again.
+    /// Adds a hold and returns a violation if it conflicts with the others. Checking on acquisition
+    /// is sufficient because an invalid guard never becomes valid again.
     pub(super) fn add(&mut self, name: &str, hold: Hold, now: Moment) -> Option<Violation> {
         let is_promised = |hold: &Hold| match hold.early_loss(now) {
-            Some(LossReason::QuorumLost) => !self.nodes_lose_data,
+            Some(LossReason::QuorumLost) => !self.allow_data_loss,
             reason => reason.is_some(),
         };
         let holds = self.holds.entry(name.to_owned()).or_default();
         holds.push(hold);
         holds.retain(|hold| hold.is_held(now) || is_promised(hold));
         let held: Vec<_> = holds.iter().filter(|hold| hold.is_held(now)).collect();
-        if let Some(message) = excess(name, &held) {
+        if let Some(message) = conflict(name, &held) {
             return Some(Violation::new(Kind::TooManyHolders, message));
         }
-        let message = excess(name, &Vec::from_iter(&*holds))?;
-        let message = format!("{message}, before the promised end of a lost lock");
+        let message = conflict(name, &Vec::from_iter(&*holds))?;
+        let message = format!("{message}, within the promised validity of a lost lock");
         Some(Violation::new(Kind::AcquiredTooEarly, message))
     }
 }
 
-/// Describes these holds if they exclude each other.
-fn excess(name: &str, holds: &[&Hold]) -> Option<String> {
+/// Describes the conflict between these holds, if there is one.
+fn conflict(name: &str, holds: &[&Hold]) -> Option<String> {
     let count = holds.len();
-    let excess = holds.iter().find_map(|hold| match hold.access {
+    let conflict = holds.iter().find_map(|hold| match hold.access {
         Access::Exclusive if count > 1 => Some("at the same time".to_owned()),
         Access::Write if count > 1 => Some("at the same time as a writer".to_owned()),
         Access::Permit(permits) if count > permits => Some(format!("with {permits} permits")),
         _ => None,
     })?;
     let holders: Vec<_> = holds.iter().map(|hold| hold.holder).collect();
-    Some(format!("{holders:?} hold {name} {excess}"))
+    Some(format!("{holders:?} hold {name} {conflict}"))
 }
 
 #[test]
-fn only_surplus_holders_are_violations() {
+fn only_excess_holders_are_violations() {
     use Access::{Exclusive, Permit, Read, Write};
 
     use super::{Fleet, MS};
@@ -138,28 +141,28 @@ fn only_surplus_holders_are_violations() {
         let fleet = Fleet::new(1, MS);
         let guard = fleet.acquire(fleet.process().lock("r"));
         let mut holders = Holders::default();
-        let first_surplus = accesses.iter().position(|&access| {
+        let first_conflict = accesses.iter().position(|&access| {
             let hold = Hold::new(0, &guard, access, Moment::ORIGIN);
             holders.add("r", hold, fleet.sim.now()).is_some()
         });
-        assert_eq!(first_surplus, Some(accesses.len() - 1), "{accesses:?}");
+        assert_eq!(first_conflict, Some(accesses.len() - 1), "{accesses:?}");
     }
 }
 
 #[test]
-fn a_holder_before_the_promised_end_of_a_lost_lock_is_a_violation() {
+fn acquiring_within_promised_validity_is_a_violation() {
     use super::{Fleet, MS, SECOND};
 
-    for (pause, expected) in [(SECOND, Some(Kind::AcquiredTooEarly)), (10 * SECOND, None)] {
+    for (delay, expected) in [(SECOND, Some(Kind::AcquiredTooEarly)), (10 * SECOND, None)] {
         let fleet = Fleet::new(1, MS);
         let mut holders = Holders::default();
         let hold = |guard| Hold::new(0, guard, Access::Exclusive, Moment::ORIGIN);
         let redlock = fleet.process();
         let first = fleet.acquire(redlock.lock("r"));
         holders.add("r", hold(&first), fleet.sim.now());
-        holders.note_promises(fleet.sim.now());
+        holders.record_promises(fleet.sim.now());
         let _reset = fleet.sim.block_on(redlock.reset("r")).unwrap();
-        fleet.sim.advance(pause);
+        fleet.sim.advance(delay);
         let second = fleet.acquire(fleet.process().lock("r"));
         let violation = holders.add("r", hold(&second), fleet.sim.now());
         assert_eq!(violation.map(|violation| violation.kind), expected);

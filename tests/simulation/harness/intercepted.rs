@@ -1,4 +1,4 @@
-//! A link whose requests pass through the code of a test.
+//! A link wrapper that lets tests intercept a client's requests.
 
 use std::{fmt, sync::Arc};
 
@@ -10,7 +10,7 @@ use redlock_core::{
 };
 use redlock_testkit::SimLink;
 
-/// Records or changes the requests of a client before it sends them over the link.
+/// Observes or modifies a client's requests before they're sent over the link.
 pub(crate) trait Interceptor: Send + Sync + 'static {
     fn call(
         &self,
@@ -26,7 +26,7 @@ pub(crate) trait Interceptor: Send + Sync + 'static {
     }
 }
 
-/// A connection that cannot subscribe, like a `ConnectionManager` or a pooler.
+/// A connection that cannot subscribe, like a `ConnectionManager` or a connection pooler.
 pub(crate) struct WithoutNotifications;
 
 impl WithoutNotifications {
@@ -50,7 +50,7 @@ impl Interceptor for WithoutNotifications {
     }
 }
 
-/// The link of a client to a node. Requests go to the interceptor, all other calls to the link.
+/// A client-to-node link that routes requests through an interceptor and forwards other calls.
 pub(crate) struct Intercepted<I> {
     pub(crate) link: SimLink,
     pub(crate) interceptor: I,

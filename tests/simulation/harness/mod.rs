@@ -1,4 +1,4 @@
-//! The parts that all scenarios share.
+//! The driver, fixtures, fault injection and checks shared by all scenarios.
 
 mod driver;
 mod faults;

@@ -1,4 +1,4 @@
-//! The record of one run.
+//! The recorder, to which workloads report what happens during a run.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,7 @@ use redlock_testkit::SimRuntime;
 use super::holders::{Hold, Holders};
 use super::{Access, Kind, Violation};
 
-/// Collects the events, holders and violations of one run. Clones share the record.
+/// Collects a run's events, holders and violations. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct Recorder {
     seed: u64,
@@ -23,7 +23,7 @@ pub(crate) struct Recorder {
 
 /// The result of one run.
 pub(crate) struct RunOutcome {
-    /// The first violation of each kind, in the order in which they occurred.
+    /// The first violation of each kind, in chronological order.
     pub(crate) violations: Vec<Violation>,
     pub(crate) events: BTreeMap<&'static str, u64>,
     pub(crate) hash: u64,
@@ -47,8 +47,8 @@ impl Recorder {
             state: Arc::default(),
         };
         let hook = recorder.clone();
-        let note_promises = move || hook.state().holders.note_promises(hook.sim.now());
-        recorder.sim.after_each_step(note_promises);
+        let record_promises = move || hook.state().holders.record_promises(hook.sim.now());
+        recorder.sim.after_each_step(record_promises);
         recorder
     }
 
@@ -60,7 +60,7 @@ impl Recorder {
         &self.sim
     }
 
-    /// Counts an event, so that a test can check that its scenario reaches this case.
+    /// Counts an event so that tests can assert that the scenario covers it.
     pub(crate) fn saw(&self, event: &'static str) {
         self.saw_times(event, 1);
     }
@@ -71,14 +71,15 @@ impl Recorder {
         }
     }
 
-    /// Checks that no other guard holds a resource of this one. The hold ends with the guard's
-    /// validity, even if a loss is reported earlier. `holder` is the number of the task or process,
-    /// for messages.
+    /// Records an acquisition and checks that no other guard holds any of its resources.
+    ///
+    /// Unless it's released, the hold lasts until the guard's validity expires, even if a loss is
+    /// reported earlier. `holder` identifies the task or process in failure messages.
     pub(crate) fn acquired(&self, holder: usize, guard: &Guard) {
         self.acquired_until(holder, guard, Moment::ORIGIN);
     }
 
-    /// Like `acquired`, for a lock that outlasts its guard: a lease, or a minimum hold time.
+    /// Records an acquisition that outlives its guard, because of a lease or a minimum hold time.
     pub(crate) fn acquired_until(&self, holder: usize, guard: &Guard, kept_until: Moment) {
         for resource in guard.resources() {
             let hold = Hold::new(holder, guard, Access::Exclusive, kept_until);
@@ -86,33 +87,33 @@ impl Recorder {
         }
     }
 
-    /// Like `acquired`, for the semaphore or reader-writer lock with this name.
+    /// Records an acquisition of the named semaphore or reader-writer lock.
     pub(crate) fn acquired_as(&self, holder: usize, guard: &Guard, name: &str, access: Access) {
         self.add_hold(name, Hold::new(holder, guard, access, Moment::ORIGIN));
     }
 
-    /// Releases a guard that may have been lost, which ends its hold before the promised time.
+    /// Releases a guard. Even if the lock was already lost, this waives its promised validity.
     pub(crate) async fn release(&self, guard: Guard) -> Release {
-        self.gives_up(guard.token());
+        self.waive_validity(guard.token());
         guard.release().await
     }
 
-    /// Like `release`, for a lease that the caller is about to release.
-    pub(crate) fn gives_up(&self, token: &Token) {
+    /// Waives the promised validity of a lease that the caller is about to release.
+    pub(crate) fn waive_validity(&self, token: &Token) {
         self.state().holders.give_up(token);
     }
 
-    /// Allows a next holder before the promised end of a lock that has lost its majority.
-    pub(crate) fn nodes_lose_data(&self) {
-        self.state().holders.nodes_lose_data = true;
+    /// Allows a new holder within a lock's promised validity if that lock has lost its quorum.
+    pub(crate) fn allow_data_loss(&self) {
+        self.state().holders.allow_data_loss = true;
     }
 
-    /// Forgets the guards of a holder. Their records would keep its background tasks alive.
+    /// Stops tracking a holder's guards, which would otherwise keep its background tasks alive.
     pub(crate) fn exited(&self, holder: usize) {
         self.state().holders.remove(holder);
     }
 
-    /// Records a violation.
+    /// Records a violation, keeping only the first of each kind.
     pub(crate) fn fail(&self, kind: Kind, message: impl fmt::Display) {
         let now = self.sim.now().since_origin();
         let mut state = self.state();
@@ -120,11 +121,11 @@ impl Recorder {
             let message = format!("{message} (at {now:?})");
             state.violations.push(Violation::new(kind, message));
         }
-        // Dropping the sender completes the alarm.
+        // Dropping the sender fires the alarm.
         state.alarm = None;
     }
 
-    /// Records the violation that a check has returned, if any.
+    /// Records the violation returned by a check, if any.
     pub(crate) fn report(&self, violation: Option<Violation>) {
         if let Some(Violation { kind, message }) = violation {
             self.fail(kind, message);
@@ -135,14 +136,15 @@ impl Recorder {
         !self.state().violations.is_empty()
     }
 
-    /// Completes at the next violation, so that a workload can stop early. A run has one alarm.
+    /// Returns a future that completes on the next violation, so that a workload can stop early.
+    /// Only one alarm can be active per run.
     pub(crate) fn alarm(&self) -> oneshot::Receiver<()> {
         let (sender, alarm) = oneshot::channel();
         self.state().alarm = Some(sender);
         alarm
     }
 
-    /// Ends the run.
+    /// Shuts down the simulation and returns the outcome.
     pub(super) fn finish(self) -> RunOutcome {
         let state = std::mem::take(&mut *self.state());
         let outcome = RunOutcome {

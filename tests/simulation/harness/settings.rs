@@ -1,3 +1,5 @@
+//! Randomized client, network and fault settings.
+
 use std::time::Duration;
 
 use redlock_core::{Drift, Redlock, RedlockBuilder, Renewal, Retry, Ttl};
@@ -5,12 +7,12 @@ use redlock_testkit::{Network, SimClient, SimRandom};
 
 use super::{index, up_to};
 
-/// The settings of one run, drawn from its seed.
+/// A run's settings, drawn from its seed.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) nodes: usize,
     pub(crate) clients: usize,
-    /// The number of tasks in each client. They share its redlock.
+    /// The number of tasks per client, all sharing one `Redlock`.
     pub(crate) tasks: usize,
     pub(crate) resources: usize,
     pub(crate) ttl: Duration,
@@ -20,41 +22,41 @@ pub(crate) struct Settings {
     pub(crate) grace: Duration,
     pub(crate) max_hold: Duration,
     pub(crate) min_hold: Duration,
-    /// The probability that a task waits for the loss of a lock.
+    /// The probability that a lock has a task awaiting `lost()`.
     pub(crate) loss_listeners: f64,
     pub(crate) network: Network,
-    /// How much faster or slower than true time the clocks of clients and nodes can run.
+    /// The maximum rate at which client and node clocks drift from true time.
     pub(crate) clock_error: f64,
-    /// The number of faults besides those of the network.
+    /// The number of faults to inject, excluding network faults.
     pub(crate) faults: u64,
     /// Whether nodes can crash.
     pub(crate) crashes: bool,
-    /// How long faults occur.
+    /// How long to keep injecting faults.
     pub(crate) horizon: Duration,
-    /// Whether clients take leases out of their guards.
+    /// Whether clients convert guards into leases.
     pub(crate) leases: bool,
     pub(crate) step_time: Duration,
     pub(crate) stalls: f64,
     pub(crate) broken: Option<BrokenAssumption>,
-    /// Whether locks are also compared with the keys on the nodes, not only with each other.
+    /// Whether to check locks against the nodes' keys as well as against each other.
     pub(crate) checks_nodes: bool,
 }
 
-/// An assumption of the lock that does not hold in a run.
+/// A fault that deliberately breaks a safety assumption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BrokenAssumption {
-    /// The clocks of all nodes jump forward by the TTL.
-    NoClockJumps,
+    /// Every node's clock jumps forward by the TTL.
+    ClockJump,
     /// Nodes lose their data.
-    NoDataLoss,
-    /// The clocks of nodes run faster than the drift allowance covers.
-    SmallDrift,
-    /// Nodes answer a release with "not held", and keep the key.
-    ReleasesAreExecuted,
+    DataLoss,
+    /// Node clocks run fast enough to exceed the drift allowance.
+    ExcessiveDrift,
+    /// Nodes reply "not held" to a release but keep the key.
+    IgnoredRelease,
 }
 
 impl Settings {
-    /// The builder of a client with these settings, still without nodes.
+    /// Returns a client builder with these settings. The caller adds the nodes.
     pub(crate) fn redlock(&self, client: &SimClient) -> RedlockBuilder {
         Redlock::builder()
             .ttl(self.ttl)
@@ -66,15 +68,15 @@ impl Settings {
             .runtime(client.to_runtime())
     }
 
-    /// A scenario with any faults that the lock is designed to tolerate.
+    /// Draws settings with any mix of faults that the lock is designed to tolerate.
     pub(crate) fn valid(random: &SimRandom) -> Self {
         let ttl = one_of(random, &[60, 300, 2_000, 20_000]);
         let ttl = random.between(ttl / 2, ttl);
-        let validity = Drift::default().validity(Ttl::new(ttl).expect("at least 30 ms"));
+        let validity = Drift::default().validity(Ttl::new(ttl).expect("TTL should be valid"));
         let node_timeout = match random.below(3) {
             0 => Duration::from_millis(100).min(ttl / 4),
             1 => random.between(MS, validity / 4),
-            // Up to the longest node timeout that is accepted.
+            // Go up to the maximum node timeout that the builder accepts.
             _ => validity - random.between(Duration::from_nanos(1), validity / 2),
         };
         Self {
@@ -107,8 +109,8 @@ impl Settings {
         }
     }
 
-    /// Like `valid`, but with more faults. A task waits for the loss of each lock, and clients do
-    /// not stall after they have read the clock.
+    /// Draws valid settings with extra faults, a loss listener on every lock, and no client stalls
+    /// after clock reads.
     pub(crate) fn with_loss_listeners(random: &SimRandom) -> Self {
         let settings = Self {
             loss_listeners: 1.0,
@@ -121,9 +123,9 @@ impl Settings {
         }
     }
 
-    /// Like `valid`, but a release that is sent too early would often overtake its acquire, and
+    /// Draws valid settings in which a premature release would often overtake its acquire, and
     /// nothing else can leave a key behind.
-    pub(crate) fn with_several_connections(random: &SimRandom) -> Self {
+    pub(crate) fn with_multiple_connections(random: &SimRandom) -> Self {
         let settings = Self::valid(random);
         let max_spike = settings.ttl / 4;
         let network = Network {
@@ -141,9 +143,9 @@ impl Settings {
         }
     }
 
-    /// Like `valid`, but nodes lose their data, so a lock can lose its majority.
+    /// Draws settings in which nodes lose their data, so that a lock can lose its quorum.
     pub(crate) fn with_data_loss(random: &SimRandom) -> Self {
-        Self::broken(random, BrokenAssumption::NoDataLoss).without_node_checks()
+        Self::broken(random, BrokenAssumption::DataLoss).without_node_checks()
     }
 
     pub(crate) fn broken(random: &SimRandom, broken: BrokenAssumption) -> Self {
@@ -161,8 +163,8 @@ impl Settings {
         }
     }
 
-    /// Whether no key is left after cleanup has ended. Otherwise a key can exist until its TTL
-    /// ends, because
+    /// Returns whether cleanup is guaranteed to remove every key. A key can linger until its TTL
+    /// expires if:
     ///
     /// * a request reaches its node after its call has returned, or after cleanup has given up;
     /// * releases fail, and the TTL is too short for another attempt;
@@ -172,18 +174,18 @@ impl Settings {
         self.cleanup_is_complete_with(self.ttl)
     }
 
-    /// The same for a lock with another TTL.
+    /// Returns whether cleanup is guaranteed to remove every key for a lock with the given TTL.
     pub(crate) fn cleanup_is_complete_with(&self, ttl: Duration) -> bool {
         let network = &self.network;
-        let calls_know_the_outcome = network.close_early == 0.0 && network.duplicate == 0.0;
+        let outcomes_are_known = network.close_early == 0.0 && network.duplicate == 0.0;
         let in_time = network.max_spike.max(network.max_latency) <= ttl / 4;
         let fails = self.crashes || network.drop_request > 0.0 || network.drop_reply > 0.0;
-        let releases_succeed = !fails || ttl >= ENOUGH_FOR_RELEASES;
-        calls_know_the_outcome && in_time && releases_succeed && !self.leases
+        let releases_succeed = !fails || ttl >= MIN_TTL_FOR_RELEASE_RETRIES;
+        outcomes_are_known && in_time && releases_succeed && !self.leases
     }
 
-    /// The longest stall after a client has read its clock.
-    pub(crate) fn longest_stall(&self) -> Duration {
+    /// Returns the longest a client can stall after reading its clock.
+    pub(crate) fn max_stall(&self) -> Duration {
         if self.stalls > 0.0 {
             self.ttl / 4
         } else {
@@ -191,7 +193,7 @@ impl Settings {
         }
     }
 
-    /// Whether every call returns, at least with an error.
+    /// Returns whether every call eventually completes, if only with an error.
     pub(crate) fn calls_return(&self) -> bool {
         self.network.blackhole == 0.0
     }
@@ -201,37 +203,39 @@ fn retry(random: &SimRandom, ttl: Duration) -> Retry {
     let retry = if random.chance(0.5) {
         Retry::fixed(random.between(MS, ttl / 4))
     } else {
-        Retry::exponential(ttl / 50, ttl / 2).expect("the first pause is the shorter one")
+        Retry::exponential(ttl / 50, ttl / 2).expect("backoff range should be valid")
     };
     let attempts = u32::try_from(1 + random.below(6)).unwrap_or(1);
-    retry.attempts(attempts).expect("at least one")
+    retry
+        .attempts(attempts)
+        .expect("attempts should be nonzero")
 }
 
-/// A renewal that leaves nodes enough time to answer.
+/// Draws a renewal policy that leaves nodes enough time to respond.
 fn renewal(random: &SimRandom, ttl: Duration, spare: Duration) -> Renewal {
-    let shortest = (ttl / 20).min(spare / 2);
+    let min = (ttl / 20).min(spare / 2);
     match random.below(3) {
         0 => Renewal::off(),
-        1 if spare > MS => Renewal::every(random.between(shortest, spare - NANOSECOND)),
+        1 if spare > MS => Renewal::every(random.between(min, spare - NANOSECOND)),
         _ => Renewal::default(),
     }
 }
 
-fn zero_or_up_to(random: &SimRandom, longest: Duration) -> Duration {
+fn zero_or_up_to(random: &SimRandom, max: Duration) -> Duration {
     if random.chance(0.6) {
         Duration::ZERO
     } else {
-        random.between(Duration::ZERO, longest)
+        random.between(Duration::ZERO, max)
     }
 }
 
 fn network(random: &SimRandom, node_timeout: Duration, ttl: Duration) -> Network {
     let zero_or_often = |random: &SimRandom| if random.chance(0.5) { 0.0 } else { 0.15 };
     // A round trip can take a little longer than the node timeout.
-    let longest = random.between(Duration::from_micros(20), node_timeout * 6 / 10);
+    let max = random.between(Duration::from_micros(20), node_timeout * 6 / 10);
     let reliable = Network {
-        min_latency: longest / up_to(random, 10),
-        max_latency: longest,
+        min_latency: max / up_to(random, 10),
+        max_latency: max,
         connections: 1 + index(random, 3),
         ..Network::default()
     };
@@ -247,14 +251,14 @@ fn network(random: &SimRandom, node_timeout: Duration, ttl: Duration) -> Network
             drop_reply: zero_or_often(random),
             blackhole: 0.3,
             spikes: zero_or_often(random),
-            max_spike: longest.max(ttl / 4),
+            max_spike: max.max(ttl / 4),
             ..reliable
         },
         _ => Network {
             drop_request: zero_or_often(random),
             drop_reply: zero_or_often(random),
             spikes: zero_or_often(random),
-            max_spike: longest.max(ttl * 2),
+            max_spike: max.max(ttl * 2),
             close_early: zero_or_often(random),
             duplicate: zero_or_often(random),
             ..reliable
@@ -270,8 +274,8 @@ const MS: Duration = Duration::from_millis(1);
 const NANOSECOND: Duration = Duration::from_nanos(1);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Several times the longest pause between two attempts to release.
-const ENOUGH_FOR_RELEASES: Duration = Duration::from_millis(2_500);
+/// Several times the maximum delay between release retries.
+const MIN_TTL_FOR_RELEASE_RETRIES: Duration = Duration::from_millis(2_500);
 
-/// Half of the default drift factor, because the errors of a client's and a node's clock add up.
+/// Half the default drift factor, because client and node clock errors add up.
 pub(crate) const CLOCK_ERROR: f64 = 0.005;

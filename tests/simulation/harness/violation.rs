@@ -1,55 +1,55 @@
-//! The rules that a run can violate.
+//! The invariant violations that a run can report.
 
 use std::fmt;
 
-/// A violated rule. Tests select violations by their kind; the message is for the reader.
+/// An invariant violation. Tests filter on the kind, and the message explains what happened.
 #[derive(Clone, Debug)]
 pub(crate) struct Violation {
     pub(crate) kind: Kind,
     pub(crate) message: String,
 }
 
-/// The rule that was violated.
+/// The invariant that was violated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A resource has more holders than it allows.
     TooManyHolders,
-    /// The body of `run` makes progress while another client holds the lock.
-    BodyBesideHolder,
-    /// The body of `run` makes progress after its lock has ended.
+    /// A `run` closure made progress while another client held the lock.
+    BodyOverlapsHolder,
+    /// A `run` closure made progress after losing its lock.
     BodyWithoutLock,
-    /// A lock is valid for longer than a majority keeps its key.
+    /// A lock's validity outlasts its keys on a quorum of nodes.
     ValidWithoutQuorum,
-    /// A guard is valid when it must not be, or the reverse.
+    /// A guard is valid when it should be invalid, or vice versa.
     WrongValidity,
     /// A lock was acquired within another client's promised validity, grace period or minimum hold
     /// time.
     AcquiredTooEarly,
-    /// A lock was not kept although a majority was available.
+    /// A lock was lost even though a quorum was available.
     LockLost,
-    /// A loss was reported late, or as another error.
+    /// A loss was reported late or as the wrong error.
     UnreportedLoss,
     /// A loss was reported for a lock that was not lost.
     FalseLoss,
-    /// A key, ticket or subscription is left on a node.
+    /// A key, ticket or subscription was left behind on a node.
     Leftover,
-    /// A waiter is not served in time, or the run does not end.
+    /// A waiter wasn't served in time, or the run didn't terminate.
     NoProgress,
     /// A waiter was overtaken more often than the queue allows.
     OutOfTurn,
-    /// A call or its cleanup has exceeded its time limit.
+    /// A call or its cleanup exceeded its time limit.
     Overdue,
-    /// A client sends more requests than it needs.
+    /// A client sent more requests than necessary.
     TooManyRequests,
-    /// A call has returned an error that the faults do not explain.
+    /// A call returned an error that the injected faults don't explain.
     UnexpectedError,
-    /// Fencing tokens did not grow, or did not protect a resource.
+    /// Fencing tokens didn't increase monotonically, or failed to protect a resource.
     FenceOrder,
-    /// A client has rejected a fencing token that was smaller than an earlier one.
+    /// A client rejected a fencing token lower than one it had already seen.
     FenceRegression,
-    /// One tick of a job was finished twice.
+    /// A job completed twice for the same tick.
     JobRanTwice,
-    /// An expectation of a scripted scenario has failed, or the run has panicked.
+    /// A scripted scenario's assertion failed, or the run panicked.
     Assertion,
 }
 

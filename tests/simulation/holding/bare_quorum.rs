@@ -1,5 +1,5 @@
-//! A contested lock is often granted by only two of three nodes. It must survive the failure of any
-//! one node.
+//! Verifies in the simulator that a lock held by a bare quorum survives any single node failure,
+//! but not a reset. Under contention, a lock is often granted by only two of three nodes.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use crate::harness::{Checks, Fleet, Kind, Log, MS, Recorder, SECOND, Scenario, s
 
 #[test]
 #[ignore = "slow"]
-fn a_contested_lock_survives_the_failure_of_one_node() {
-    for contest in [Contest::AfterCrash, Contest::Busy] {
+fn contended_lock_survives_single_node_failure() {
+    for contention in [Contention::AfterCrash, Contention::Continuous] {
         for failure in [Failure::Crash, Failure::Hang] {
             let scenario = Scenario {
-                workload: |recorder, failure| run(recorder, contest, failure),
+                workload: |recorder, failure| run(recorder, contention, failure),
                 faults: failure,
                 checks: Checks::All,
             };
@@ -24,8 +24,8 @@ fn a_contested_lock_survives_the_failure_of_one_node() {
 }
 
 #[test]
-fn a_reset_ends_a_lock_while_one_node_is_down() {
-    // The reset arrives at any point of an extension, or of the restore that follows it.
+fn reset_revokes_lock_with_one_node_down() {
+    // Sweep the reset's arrival time across an extension and the key restoration that follows it.
     for micros in (0..8_000).step_by(50) {
         let fleet = Fleet::with_seed(micros, 3, MS);
         let guard = fleet.acquire(fleet.process().lock("r"));
@@ -44,10 +44,7 @@ fn a_reset_ends_a_lock_while_one_node_is_down() {
         fleet.sim.advance(Duration::from_micros(micros));
         let _reset = fleet.sim.block_on(operator.reset("r")).unwrap();
         fleet.sim.advance(SECOND);
-        assert!(
-            !loss.is_valid(),
-            "{micros} µs: the lock has survived the reset"
-        );
+        assert!(!loss.is_valid(), "{micros} µs: the lock survived the reset");
         assert_eq!(
             fleet.sim.block_on(loss.lost()),
             Some(LossReason::QuorumLost)
@@ -56,11 +53,11 @@ fn a_reset_ends_a_lock_while_one_node_is_down() {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Contest {
-    /// All candidates try at once, because the key of a crashed holder has expired.
+enum Contention {
+    /// All candidates race for the lock when a crashed holder's key expires.
     AfterCrash,
-    /// The candidates take turns, and one node is further away.
-    Busy,
+    /// The lock changes hands continuously, and one node has higher latency.
+    Continuous,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -69,26 +66,27 @@ enum Failure {
     Hang,
 }
 
-/// Lets one node fail at once or a second after the grant, while the other candidates keep waiting.
-fn run(recorder: &Recorder, contest: Contest, failure: Failure) {
+/// Fails one node, either immediately or a second after the lock is granted, while the other
+/// candidates keep waiting.
+fn run(recorder: &Recorder, contention: Contention, failure: Failure) {
     let seed = recorder.seed();
     let candidates = [3, 8, 3, 8, 32][(seed % 5) as usize];
     let fleet = Fleet::on(recorder.sim(), 3, [MS, 10 * MS][(seed / 4 % 2) as usize]);
-    let (distance, keep_from) = match contest {
-        Contest::AfterCrash => {
+    let (extra_latency, keep_from) = match contention {
+        Contention::AfterCrash => {
             let _lease = fleet
                 .acquire(fleet.process().lock("r").ttl(SECOND))
                 .into_lease();
             (Duration::ZERO, Duration::ZERO)
         }
-        Contest::Busy => (2 * MS, fleet.sim.random().between(100 * MS, 300 * MS)),
+        Contention::Continuous => (2 * MS, fleet.sim.random().between(100 * MS, 300 * MS)),
     };
     // With the long TTL, the waiters notice the failure before the first regular renewal.
     let ttl = [10 * SECOND, 30 * SECOND][(seed % 2) as usize];
     let holders = Log::default();
     for _ in 0..candidates {
         let links = fleet.cluster.links();
-        links[2].extra_latency(distance);
+        links[2].extra_latency(extra_latency);
         let lock = fleet.builder_on(links).ttl(ttl).build().unwrap().lock("r");
         compete(&fleet, lock, keep_from, holders.clone());
     }
@@ -107,12 +105,13 @@ fn run(recorder: &Recorder, contest: Contest, failure: Failure) {
     if !holders.take().iter().all(Guard::is_valid) {
         recorder.fail(
             Kind::LockLost,
-            format!("the lock was lost: {candidates} candidates, {contest:?}, {failure:?}"),
+            format!("the lock was lost: {candidates} candidates, {contention:?}, {failure:?}"),
         );
     }
 }
 
-/// Takes turns with the others. The first holder after the time `keep_from` keeps the lock.
+/// Spawns a task that repeatedly acquires and releases the lock. The first task to acquire it after
+/// `keep_from` keeps it.
 fn compete(fleet: &Fleet, lock: Lock, keep_from: Duration, holders: Log<Guard>) {
     let sim = fleet.sim.clone();
     let keep_from = sim.now().saturating_add(keep_from);

@@ -1,4 +1,4 @@
-//! A lock that is held: renewal, failures of nodes, and the ways in which it ends.
+//! Verifies how held locks behave in the simulator: renewal, node failures, expiry and loss.
 
 mod bare_quorum;
 pub(crate) mod properties;

@@ -1,8 +1,8 @@
-//! A lock that renews itself is not lost while a majority answers within the node timeout, and each
-//! of these nodes has its key or is free.
+//! Verifies in the simulator that automatic renewal keeps a lock held, provided that a quorum
+//! responds within the node timeout and each of those nodes either has the key or is free.
 //!
-//! Each run uses every [`Usage`] twice: alone in its process, and together with the others. Ten
-//! consecutive seeds cover round trips from nothing to a fifth of the TTL.
+//! Each run exercises every [`Usage`] twice: alone in a process, and alongside the others. Ten
+//! consecutive seeds cover round-trip times from zero to a fifth of the TTL.
 
 use std::{
     future::pending,
@@ -18,7 +18,7 @@ use redlock_testkit::{Network, SimClient, SimCluster, SimRandom, SimRuntime};
 use crate::harness::{Checks, Kind, Recorder, Scenario, Violation, index, seed_count};
 
 #[test]
-fn a_lock_that_renews_itself_is_not_lost() {
+fn renewal_keeps_lock_while_quorum_responds() {
     let scenario = Scenario {
         workload: run,
         faults: Conditions::draw,
@@ -31,13 +31,13 @@ fn run(recorder: &Recorder, draw: fn(u64, &SimRandom) -> Conditions) {
     let sim = recorder.sim().clone();
     let seed = recorder.seed();
     let conditions = draw(seed, sim.random());
-    let mut programs: Vec<_> = Usage::ALL.iter().map(|usage| vec![*usage]).collect();
-    programs.push(Usage::ALL.to_vec());
+    let mut processes: Vec<_> = Usage::ALL.iter().map(|usage| vec![*usage]).collect();
+    processes.push(Usage::ALL.to_vec());
     if seed.is_multiple_of(100) {
-        programs.push(vec![Usage::Guard; MANY_LOCKS]);
+        processes.push(vec![Usage::Guard; MANY_LOCKS]);
     }
-    for usages in programs {
-        if let Err(Violation { kind, message }) = run_program(&sim, &conditions, &usages) {
+    for usages in processes {
+        if let Err(Violation { kind, message }) = run_process(&sim, &conditions, &usages) {
             let holders = usages.len();
             return recorder.fail(
                 kind,
@@ -47,25 +47,25 @@ fn run(recorder: &Recorder, draw: fn(u64, &SimRandom) -> Conditions) {
     }
 }
 
-/// How a program holds and watches a lock.
+/// How an application holds and monitors a lock.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Usage {
     Guard,
     Run,
     AwaitsLoss,
-    /// Creates a new `lost()` future again and again, as `select!` in a loop does.
+    /// Repeatedly creates a new `lost()` future, as `select!` in a loop does.
     SelectsOnLoss,
     Polls,
     Extends,
-    /// Extends by so little that the lock gets no longer, and that nodes may answer too late.
+    /// Extends with a TTL so short that it adds no validity and nodes may respond too late.
     ExtendsBriefly,
     CancelsExtensions,
-    /// Another task of the process waits for the lock.
+    /// Another task in the same process is waiting for the lock.
     Contended,
     Fenced,
     Adopted,
     ReentrantLock,
-    SeveralResources,
+    MultiLock,
     Permit,
     Reader,
     Writer,
@@ -86,14 +86,14 @@ impl Usage {
         Self::Fenced,
         Self::Adopted,
         Self::ReentrantLock,
-        Self::SeveralResources,
+        Self::MultiLock,
         Self::Permit,
         Self::Reader,
         Self::Writer,
         Self::Leader,
     ];
 
-    /// Whether all extensions are renewals of one lock.
+    /// Returns whether every extend request comes from automatically renewing a single lock.
     const fn only_renews(self) -> bool {
         use Usage::{Adopted, CancelsExtensions, Extends, ExtendsBriefly, Writer};
         !matches!(
@@ -107,12 +107,12 @@ impl Usage {
 struct Conditions {
     nodes: usize,
     ttl: Duration,
-    /// The longest round trip. It is always below the node timeout.
+    /// The maximum round-trip time, which is always below the node timeout.
     round_trip: Duration,
-    shortest_round_trip: Duration,
+    min_round_trip: Duration,
     node_timeout: Option<Duration>,
     variant: Variant,
-    /// Whether a minority of the nodes stops answering after one TTL.
+    /// Whether a minority of nodes becomes unresponsive after one TTL.
     minority_hangs: bool,
 }
 
@@ -122,7 +122,7 @@ enum Variant {
     RenewedEvery(Duration),
     /// The network is fast during the first TTL.
     SlowsDown,
-    /// After one TTL, only a bare majority has the key, and as many of them as possible hang.
+    /// After one TTL, only a bare majority has the key, and all but one of those nodes hang.
     BareMajority,
 }
 
@@ -138,10 +138,10 @@ impl Conditions {
         let node_timeout = (round_trip > 1_900 * MS || random.chance(0.3))
             .then(|| random.between(round_trip + MS, ttl / 4));
         // The longest interval that the builder accepts.
-        let longest = ttl * 99 / 100 - 3 * MS - node_timeout.unwrap_or((2_000 * MS).min(ttl / 4));
+        let max = ttl * 99 / 100 - 3 * MS - node_timeout.unwrap_or((2_000 * MS).min(ttl / 4));
         let variant = match random.below(6) {
-            0 => Variant::RenewedEvery(longest),
-            1 => Variant::RenewedEvery(random.between(ttl / 10, longest)),
+            0 => Variant::RenewedEvery(max),
+            1 => Variant::RenewedEvery(random.between(ttl / 10, max)),
             2 => Variant::SlowsDown,
             3 => Variant::BareMajority,
             _ => Variant::Defaults,
@@ -150,7 +150,7 @@ impl Conditions {
             nodes: [1, 3, 3, 5][index(random, 4)],
             ttl,
             round_trip,
-            shortest_round_trip: if random.chance(0.5) {
+            min_round_trip: if random.chance(0.5) {
                 round_trip
             } else {
                 round_trip / 2
@@ -163,7 +163,7 @@ impl Conditions {
 
     fn network(&self) -> Network {
         Network {
-            min_latency: self.shortest_round_trip / 2,
+            min_latency: self.min_round_trip / 2,
             max_latency: self.round_trip / 2,
             ..Network::default()
         }
@@ -181,12 +181,12 @@ impl Conditions {
         if let Variant::RenewedEvery(interval) = self.variant {
             builder = builder.renewal(Renewal::every(interval));
         }
-        builder.build().expect("the settings are valid")
+        builder.build().expect("settings should be valid")
     }
 }
 
-/// Runs one process with its own nodes, and a task for each usage.
-fn run_program(
+/// Runs one process against its own cluster, with one task per usage.
+fn run_process(
     sim: &SimRuntime,
     conditions: &Conditions,
     usages: &[Usage],
@@ -201,8 +201,8 @@ fn run_program(
     let cluster = SimCluster::new(sim, nodes);
     let client = sim.client();
     let redlock = conditions.redlock(&cluster, &client, sim.random().next_u64());
-    // Nodes that need most of the node timeout get one attempt at a time. Several holders would not
-    // have their locks before the faults begin.
+    // When latency approaches the node timeout, attempts are admitted one at a time, so multiple
+    // holders wouldn't all acquire their locks before the faults start.
     if variant != Variant::SlowsDown && usages.len() == 1 {
         cluster.network(conditions.network());
     }
@@ -219,7 +219,7 @@ fn run_program(
             });
             client
                 .spawn(Arc::clone(&holder).run())
-                .expect("the simulation runs");
+                .expect("simulation should be running");
             holder
         })
         .collect();
@@ -230,8 +230,8 @@ fn run_program(
             node.crash_with_data_loss();
             node.restart();
         }
-        // Otherwise, two failed renewals can each find one key missing. With such distant nodes,
-        // there is no time for a third. The safety rules state this limit.
+        // Without this delay, two failed renewals can each find one key missing, and at this
+        // latency there's no time for a third. The safety rules document this limitation.
         if nodes > 3 && conditions.round_trip > ttl / 16 {
             sim.advance(conditions.round_trip / 2);
         }
@@ -243,30 +243,33 @@ fn run_program(
             .iter()
             .for_each(|node| node.hang());
     }
-    sim.advance(ttl * (TTLS - 1));
-    // This process must not use up steps while the next one runs.
+    sim.advance(ttl * (RUN_TTLS - 1));
+    // Freeze this process so that it doesn't consume steps while the next one runs.
     client.freeze(ttl * 1000);
     // A lost lock never becomes valid again, so one check at the end covers the whole run.
     for holder in &holders {
-        holder.verdict().map_err(|violation| {
+        holder.check_held().map_err(|violation| {
             Violation::new(Kind::LockLost, format!("{:?}: {violation}", holder.usage))
         })?;
     }
     if variant == Variant::Defaults && usages.iter().all(|usage| usage.only_renews()) {
         // The interval is a third of the TTL, and jitter shortens it by up to a tenth.
-        let most = u64::from(TTLS * 10 / 3) * usages.len() as u64;
+        let max_renewals = u64::from(RUN_TTLS * 10 / 3) * usages.len() as u64;
         let renewals = cluster.nodes()[0].calls().extend;
-        if renewals > most {
+        if renewals > max_renewals {
             return Err(Violation::new(
                 Kind::TooManyRequests,
-                format!("{:?}: {renewals} renewals instead of {most}", usages[0]),
+                format!(
+                    "{:?}: {renewals} renewals, expected at most {max_renewals}",
+                    usages[0]
+                ),
             ));
         }
     }
     Ok(())
 }
 
-/// A task that acquires a lock and never gives it up.
+/// A task that acquires a lock and never releases it.
 struct Holder {
     usage: Usage,
     name: String,
@@ -281,14 +284,14 @@ struct Holder {
 enum State {
     #[default]
     Acquiring,
-    /// `run` offers no signal: it returns if the lock is lost.
+    /// The signal is `None` for `run`, which reports a loss by returning.
     Holding(Option<LossSignal>),
     Ended(String),
 }
 
 impl Holder {
-    fn verdict(&self) -> Result<(), String> {
-        match &*self.state.lock().expect("no task panics") {
+    fn check_held(&self) -> Result<(), String> {
+        match &*self.state.lock().expect("mutex poisoned") {
             State::Acquiring => Err("the lock was not acquired".to_owned()),
             State::Holding(Some(loss)) if !loss.is_valid() => Err("the lock was lost".to_owned()),
             State::Holding(_) => Ok(()),
@@ -301,10 +304,10 @@ impl Holder {
             Ok(()) => "the lock was lost".to_owned(),
             Err(error) => error.to_string(),
         };
-        *self.state.lock().expect("no task panics") = State::Ended(reason);
+        *self.state.lock().expect("mutex poisoned") = State::Ended(reason);
     }
 
-    /// Returns only if the lock is lost or a call fails.
+    /// Acquires and holds the lock, returning only if it's lost or a call fails.
     async fn hold(&self) -> Result<(), Error> {
         let Self { redlock, name, .. } = self;
         let lock = redlock.lock(name.as_str());
@@ -325,7 +328,7 @@ impl Holder {
             }
             Usage::Fenced => lock.fenced().await?.into(),
             Usage::Adopted => redlock.adopt(&lock.await?.into_lease()).await?,
-            Usage::SeveralResources => {
+            Usage::MultiLock => {
                 redlock
                     .lock_all([format!("{name}a"), format!("{name}b")])
                     .await?
@@ -346,33 +349,33 @@ impl Holder {
             variant,
             ..
         } = self.conditions;
-        let sleep = |shortest, longest| self.client.sleep(self.random.between(shortest, longest));
-        // Pauses are short enough that calls follow each other without a gap if the nodes are slow.
-        let pause = || sleep(ttl / 100, ttl / 10);
+        let sleep = |min, max| self.client.sleep(self.random.between(min, max));
+        // Keep the delay short enough that calls run back to back when the nodes are slow.
+        let delay = || sleep(ttl / 100, ttl / 10);
         while guard.is_valid() {
             match self.usage {
                 Usage::AwaitsLoss => _ = guard.lost().await,
-                Usage::SelectsOnLoss => _ = select(pin!(guard.lost()), pin!(pause())).await,
+                Usage::SelectsOnLoss => _ = select(pin!(guard.lost()), pin!(delay())).await,
                 Usage::Polls => {
                     guard.check()?;
-                    pause().await;
+                    delay().await;
                 }
                 Usage::Extends => {
                     let extended = guard.extend(ttl).await;
-                    // In the other variants, the time that is left for the call can be below a
-                    // round trip.
+                    // In the other variants, the call may have less than a round trip left to
+                    // complete.
                     if variant == Variant::Defaults {
                         extended?;
                     }
                     sleep(Duration::ZERO, ttl / 2).await;
                 }
                 Usage::ExtendsBriefly => {
-                    let next = pause();
+                    let next = delay();
                     drop(guard.extend(ttl * 3 / 10).await);
                     next.await;
                 }
                 Usage::CancelsExtensions => {
-                    let next = pause();
+                    let next = delay();
                     let cancel = sleep(Duration::ZERO, round_trip / 2);
                     select(pin!(guard.extend(ttl)), pin!(cancel)).await;
                     next.await;
@@ -392,19 +395,20 @@ impl Holder {
         pending().await
     }
 
-    /// Keeps the first signal, because a leader that has lost its lock is elected again.
+    /// Records an acquisition. Only the first signal is kept, because a leader that loses its lock
+    /// is re-elected.
     fn acquired(&self, loss: Option<LossSignal>) {
-        let mut state = self.state.lock().expect("no task panics");
+        let mut state = self.state.lock().expect("mutex poisoned");
         if matches!(*state, State::Acquiring) {
             *state = State::Holding(loss);
         }
     }
 }
 
-/// How long each process runs.
-const TTLS: u32 = 6;
+/// How long each process runs, in TTLs.
+const RUN_TTLS: u32 = 6;
 
-/// Far more locks than are renewed at the same time.
+/// Far more locks than can be renewed concurrently.
 const MANY_LOCKS: usize = 1000;
 
 const MS: Duration = Duration::from_millis(1);

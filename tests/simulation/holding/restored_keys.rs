@@ -1,5 +1,7 @@
-//! A lock is on two of three nodes, and one of them hangs. Its holder needs the third node, which
-//! other clients keep trying.
+//! Verifies key restoration under contention in the simulator.
+//!
+//! A lock is held on two of three nodes, and one of the two hangs. To keep its quorum, the holder
+//! has to restore its key on the third node while other clients compete for it.
 
 use std::time::Duration;
 
@@ -11,10 +13,10 @@ use crate::harness::{Fleet, Kind, MS, SECOND, scripted, seed_count};
 
 #[test]
 #[ignore = "slow"]
-fn the_lock_survives_clients_that_keep_trying() {
+fn lock_survives_competing_try_acquire_calls() {
     scripted(|recorder| {
         let fleet = Fleet::on(recorder.sim(), 3, MS);
-        let guard = hold_beside_a_hanging_node(&fleet, fleet.process().lock("r"));
+        let guard = acquire_then_degrade_quorum(&fleet, fleet.process().lock("r"));
         let others = [(); 3].map(|()| fleet.process().lock("r"));
         for lock in others.into_iter().cycle().take(30 * 12) {
             let sim = fleet.sim.clone();
@@ -24,8 +26,8 @@ fn the_lock_survives_clients_that_keep_trying() {
                     !matches!(lock.try_acquire().await, Ok(Some(_))),
                     "the lock was lost"
                 );
-                let took = sim.now().duration_since(started);
-                assert!(took < 3 * SECOND, "a try took {took:?}");
+                let elapsed = sim.now().duration_since(started);
+                assert!(elapsed < 3 * SECOND, "try_acquire took {elapsed:?}");
             });
             fleet
                 .sim
@@ -40,7 +42,7 @@ fn the_lock_survives_clients_that_keep_trying() {
 
 #[test]
 #[ignore = "slow"]
-fn the_lock_survives_many_waiters_with_any_ttl() {
+fn lock_survives_many_waiters_across_ttls() {
     for (waiters, ttl) in [
         (8, 300 * MS),
         (8, SECOND),
@@ -50,7 +52,7 @@ fn the_lock_survives_many_waiters_with_any_ttl() {
         scripted(|recorder| {
             let fleet = Fleet::on(recorder.sim(), 3, MS);
             let lock = || fleet.process().lock("r").ttl(ttl);
-            let guard = hold_beside_a_hanging_node(&fleet, lock());
+            let guard = acquire_then_degrade_quorum(&fleet, lock());
             for _ in 0..waiters {
                 fleet.spawn(lock().into_future().map(drop));
             }
@@ -58,7 +60,7 @@ fn the_lock_survives_many_waiters_with_any_ttl() {
             if !guard.is_valid() {
                 recorder.fail(
                     Kind::LockLost,
-                    format!("{waiters} waiters, a TTL of {ttl:?}"),
+                    format!("lock lost with {waiters} waiters and a TTL of {ttl:?}"),
                 );
             }
         })
@@ -66,13 +68,13 @@ fn the_lock_survives_many_waiters_with_any_ttl() {
     }
 }
 
-/// The key of the hanging node expires, so it refuses the renewals that it has received meanwhile.
+/// The hung node's key expires, so on resuming it refuses the renewals that queued up meanwhile.
 #[test]
-fn the_lock_survives_the_return_of_the_hanging_node() {
+fn lock_survives_hung_node_resuming() {
     scripted(|recorder| {
         let fleet = Fleet::on(recorder.sim(), 3, MS);
         let ttl = 2 * SECOND;
-        let guard = hold_beside_a_hanging_node(&fleet, fleet.process().lock("r").ttl(ttl));
+        let guard = acquire_then_degrade_quorum(&fleet, fleet.process().lock("r").ttl(ttl));
         recorder.acquired(0, &guard);
         fleet.sim.advance(fleet.sim.random().between(ttl, 2 * ttl));
         fleet.nodes()[0].resume();
@@ -88,19 +90,19 @@ fn the_lock_survives_the_return_of_the_hanging_node() {
 }
 
 #[test]
-fn the_end_of_the_lock_withdraws_its_ticket_and_its_reservation() {
+fn drop_or_loss_withdraws_ticket_and_reservation() {
     let name = Resource::new("r").unwrap();
     let other = Token::from_bytes("other").unwrap();
     for (is_reserved, is_lost) in [(false, false), (true, false), (false, true), (true, true)] {
         let fleet = Fleet::new(3, MS);
         let hour = 3_600 * SECOND;
-        let guard = hold_beside_a_hanging_node(&fleet, fleet.process().lock("r").ttl(hour));
+        let guard = acquire_then_degrade_quorum(&fleet, fleet.process().lock("r").ttl(hour));
         let third = &fleet.nodes()[2];
         fleet.sim.block_on(async {
             third.acquire(&name, &other, Ttl::MAX).await.unwrap();
             guard.extend(hour).await.unwrap_err();
             fleet.sim.sleep(5 * MS).await;
-            // This is how long the ticket of a crashed holder could delay others.
+            // This bounds how long a crashed holder's ticket can delay other clients.
             assert_eq!(third.queue(&name)[0].reservation(), 4 * SECOND);
             if is_reserved {
                 third.release_and_notify(&name, &other).await.unwrap();
@@ -114,29 +116,29 @@ fn the_end_of_the_lock_withdraws_its_ticket_and_its_reservation() {
                 drop(guard);
             }
             fleet.sim.sleep(5 * MS).await;
-            let left = (third.queue(&name), third.reservation(&name));
-            assert_eq!(left, (vec![], None), "the ticket was left behind");
+            let leftover = (third.queue(&name), third.reservation(&name));
+            assert_eq!(leftover, (vec![], None), "the ticket was left behind");
         });
     }
 }
 
 #[test]
-fn waiters_that_never_saw_a_majority_take_over_promptly() {
+fn waiters_that_never_saw_a_quorum_take_over_promptly() {
     scripted(|recorder| {
         let fleet = Fleet::on(recorder.sim(), 3, MS);
-        let guard = hold_beside_a_hanging_node(&fleet, fleet.process().lock("r").ttl(60 * SECOND));
-        let turns = fleet.keep_busy(3, |redlock| redlock.lock("r"));
+        let guard = acquire_then_degrade_quorum(&fleet, fleet.process().lock("r").ttl(60 * SECOND));
+        let acquisitions = fleet.keep_busy(3, |redlock| redlock.lock("r"));
         fleet.sim.advance(15 * SECOND);
         drop(guard);
         fleet.sim.advance(2 * SECOND);
-        if turns.len() == 0 {
-            recorder.fail(Kind::NoProgress, "the waiters block each other");
+        if acquisitions.len() == 0 {
+            recorder.fail(Kind::NoProgress, "no waiter acquired the released lock");
         }
     })
     .run(seed_count(50, 200));
 }
 
-fn hold_beside_a_hanging_node(fleet: &Fleet, lock: Lock) -> Guard {
+fn acquire_then_degrade_quorum(fleet: &Fleet, lock: Lock) -> Guard {
     let guard = fleet.acquire(lock);
     fleet.nodes()[2].evict(guard.resource());
     fleet.nodes()[0].hang();

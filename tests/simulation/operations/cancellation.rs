@@ -1,4 +1,5 @@
-//! The future of each operation is dropped at every possible point. No key may be left.
+//! Verifies cancel safety in the simulator by dropping each operation's future at every await point
+//! and checking that no keys are left behind.
 
 use std::{
     cell::Cell,
@@ -16,7 +17,7 @@ use redlocks_tests::FLUSH_TIMEOUT;
 
 use crate::harness::scripted;
 
-/// Three nodes and a client, for one attempt.
+/// A single-use fixture with three nodes and one client.
 struct CancellationTest {
     sim: SimRuntime,
     cluster: SimCluster,
@@ -60,7 +61,7 @@ impl CancellationTest {
             .unwrap()
     }
 
-    /// Another client holds the lock for some milliseconds.
+    /// Makes another client hold the lock for a few milliseconds.
     fn contended(self) -> Self {
         let (other, redlock) = Self::add_client(&self.sim, &self.cluster, 77);
         let guard = self
@@ -86,77 +87,80 @@ impl CancellationTest {
             .sum()
     }
 
-    /// Polls the operation at most this often, and drops it after a pause. Returns whether it has
+    /// Polls the operation up to `polls` times, then drops it after `delay`. Returns whether it
     /// completed.
     fn poll_and_drop<T>(
         &self,
         operation: impl Future<Output = T>,
         polls: u32,
-        pause: Duration,
+        delay: Duration,
     ) -> bool {
         self.sim.block_on(async {
             let mut operation = pin!(operation);
             let done = poll_times(operation.as_mut(), polls).await;
-            self.sim.sleep(pause).await;
+            self.sim.sleep(delay).await;
             done.is_some()
         })
     }
 
-    /// Waits for the cleanup, and returns whether no key is left. The cleanup must not wait for the
-    /// keys to expire.
+    /// Waits for cleanup and returns whether all keys are gone. Panics if cleanup is slow, since it
+    /// must not rely on the keys expiring.
     fn is_clean(&self) -> bool {
         let start = self.sim.now();
         self.sim.block_on(async {
-            // After this pause, the other client has released the lock.
+            // Give the other client time to release the lock.
             self.sim.sleep(30 * MS).await;
             assert!(self.redlock.flush(FLUSH_TIMEOUT).await);
         });
-        let took = self.sim.now().duration_since(start);
-        assert!(took < 100 * MS, "cleanup took {took:?}");
+        let elapsed = self.sim.now().duration_since(start);
+        assert!(elapsed < 100 * MS, "cleanup took {elapsed:?}");
         self.keys() == 0
     }
 }
 
-/// `None` if the future was still pending at the last poll.
+/// Polls a future up to `polls` times, returning `None` if it's still pending.
 async fn poll_times<F: Future>(mut future: Pin<&mut F>, polls: u32) -> Option<F::Output> {
-    let mut left = polls;
+    let mut remaining = polls;
     poll_fn(|cx| {
-        if left == 0 {
+        if remaining == 0 {
             return Poll::Ready(None);
         }
-        left -= 1;
+        remaining -= 1;
         match future.as_mut().poll(cx) {
             Poll::Ready(output) => Poll::Ready(Some(output)),
-            Poll::Pending if left == 0 => Poll::Ready(None),
+            Poll::Pending if remaining == 0 => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         }
     })
     .await
 }
 
-/// Calls `operation` with 0, 1, 2 and more polls until it completes, with several seeds and several
-/// pauses between the last poll and the drop.
-fn at_every_point(operation: impl Fn(u64, u32, Duration) -> bool + Sync) {
+/// Calls `operation` with an increasing poll count, starting at zero, until it completes. Repeats
+/// this for several seeds and several delays between the last poll and the drop.
+fn for_each_cancel_point(operation: impl Fn(u64, u32, Duration) -> bool + Sync) {
     let scenario = scripted(|recorder| {
         let seed = recorder.seed();
-        for pause in [Duration::ZERO, MS / 2, 3 * MS] {
-            let polls = (0..).find(|&polls| operation(seed, polls, pause)).unwrap();
+        for delay in [Duration::ZERO, MS / 2, 3 * MS] {
+            let polls = (0..).find(|&polls| operation(seed, polls, delay)).unwrap();
             if polls > 2 {
                 recorder.saw("more than two polls");
             }
         }
     });
-    scenario.run(10).expect_any("more than two polls");
+    scenario.run(10).assert_saw("more than two polls");
 }
 
-/// Checks that the operation leaves no key, wherever it is dropped.
-fn expect_no_keys(fixture: fn(u64) -> CancellationTest, operation: impl AsyncFn(&Redlock) + Sync) {
-    at_every_point(|seed, polls, pause| {
+/// Asserts that the operation leaves no keys behind, no matter where it's cancelled.
+fn assert_cancel_safe(
+    fixture: fn(u64) -> CancellationTest,
+    operation: impl AsyncFn(&Redlock) + Sync,
+) {
+    for_each_cancel_point(|seed, polls, delay| {
         let fixture = fixture(seed);
-        let done = fixture.poll_and_drop(operation(&fixture.redlock), polls, pause);
+        let done = fixture.poll_and_drop(operation(&fixture.redlock), polls, delay);
         assert!(
             fixture.is_clean(),
-            "seed {seed}: keys after {polls} polls and {pause:?}"
+            "seed {seed}: keys leaked after {polls} polls and {delay:?}"
         );
         fixture.sim.shutdown();
         done
@@ -164,47 +168,47 @@ fn expect_no_keys(fixture: fn(u64) -> CancellationTest, operation: impl AsyncFn(
 }
 
 #[test]
-fn a_dropped_try_acquire_leaves_no_key() {
-    expect_no_keys(CancellationTest::new, async |redlock| {
+fn try_acquire_is_cancel_safe() {
+    assert_cancel_safe(CancellationTest::new, async |redlock| {
         drop(redlock.lock("r").try_acquire().await)
     });
 }
 
 #[test]
-fn a_dropped_acquire_leaves_no_key() {
-    expect_no_keys(CancellationTest::new, async |redlock| {
+fn acquire_is_cancel_safe() {
+    assert_cancel_safe(CancellationTest::new, async |redlock| {
         drop(redlock.lock("r").await)
     });
-    expect_no_keys(
+    assert_cancel_safe(
         |seed| CancellationTest::new(seed).contended(),
         async |redlock| drop(redlock.lock("r").await),
     );
 }
 
 #[test]
-fn a_dropped_acquire_with_a_timeout_leaves_no_key() {
-    expect_no_keys(
+fn acquire_with_timeout_is_cancel_safe() {
+    assert_cancel_safe(
         |seed| CancellationTest::new(seed).contended(),
         async |redlock| drop(redlock.lock("r").timeout(60 * MS).await),
     );
 }
 
 #[test]
-fn a_dropped_run_leaves_no_key() {
-    expect_no_keys(CancellationTest::new, async |redlock| {
+fn cancelled_run_leaves_no_keys() {
+    assert_cancel_safe(CancellationTest::new, async |redlock| {
         drop(redlock.lock("r").run(async |_| yield_twice().await).await);
     });
 }
 
 #[test]
-fn a_dropped_release_leaves_no_key() {
-    at_every_point(|seed, polls, pause| {
+fn release_is_cancel_safe() {
+    for_each_cancel_point(|seed, polls, delay| {
         let fixture = CancellationTest::new(seed);
         let guard = fixture.acquire();
-        let done = fixture.poll_and_drop(guard.release(), polls, pause);
+        let done = fixture.poll_and_drop(guard.release(), polls, delay);
         assert!(
             fixture.is_clean(),
-            "seed {seed}: keys after {polls} polls and {pause:?}"
+            "seed {seed}: keys leaked after {polls} polls and {delay:?}"
         );
         fixture.sim.shutdown();
         done
@@ -212,15 +216,15 @@ fn a_dropped_release_leaves_no_key() {
 }
 
 #[test]
-fn a_dropped_release_of_a_lease_leaves_no_key() {
-    at_every_point(|seed, polls, pause| {
+fn lease_release_is_cancel_safe_once_polled() {
+    for_each_cancel_point(|seed, polls, delay| {
         let fixture = CancellationTest::new(seed);
         let lease = fixture.acquire().into_lease();
-        let done = fixture.poll_and_drop(fixture.redlock.release(&lease), polls, pause);
+        let done = fixture.poll_and_drop(fixture.redlock.release(&lease), polls, delay);
         if polls > 0 {
             assert!(
                 fixture.is_clean(),
-                "seed {seed}: keys after {polls} polls and {pause:?}"
+                "seed {seed}: keys leaked after {polls} polls and {delay:?}"
             );
         }
         fixture.sim.shutdown();
@@ -231,8 +235,8 @@ fn a_dropped_release_of_a_lease_leaves_no_key() {
 /// A lease does not track pending requests. If its release overtakes a delayed acquire, the key
 /// stays until its TTL expires.
 #[test]
-fn a_vote_after_the_release_of_a_lease_expires_with_its_ttl() {
-    let delays = Network {
+fn key_set_after_lease_release_expires_with_ttl() {
+    let network = Network {
         connections: 3,
         spikes: 0.4,
         max_spike: 50 * MS,
@@ -241,7 +245,7 @@ fn a_vote_after_the_release_of_a_lease_expires_with_its_ttl() {
     let scenario = scripted(|recorder| {
         let seed = recorder.seed();
         let fixture = CancellationTest::new(seed);
-        fixture.cluster.network(delays);
+        fixture.cluster.network(network);
         let acquired = fixture
             .sim
             .block_on(fixture.redlock.lock("r").try_acquire());
@@ -252,24 +256,24 @@ fn a_vote_after_the_release_of_a_lease_expires_with_its_ttl() {
         assert!(fixture.sim.block_on(fixture.redlock.flush(FLUSH_TIMEOUT)));
         assert!(
             fixture.keys() < 2,
-            "seed {seed}: a majority of the nodes has the key"
+            "seed {seed}: a quorum still has the key"
         );
         recorder.saw_times("key left", fixture.keys() as u64);
         fixture.sim.advance(TTL);
         assert_eq!(fixture.keys(), 0, "seed {seed}");
         fixture.sim.shutdown();
     });
-    scenario.run(50).expect_any("key left");
+    scenario.run(50).assert_saw("key left");
 }
 
 #[test]
-fn a_dropped_extend_does_not_change_the_guard() {
-    at_every_point(|seed, polls, pause| {
+fn cancelled_extend_leaves_guard_unchanged() {
+    for_each_cancel_point(|seed, polls, delay| {
         let fixture = CancellationTest::new(seed);
         let guard = fixture.acquire();
         fixture.sim.advance(TTL / 2);
         let before = guard.lease().valid_until();
-        let done = fixture.poll_and_drop(guard.extend(TTL), polls, pause);
+        let done = fixture.poll_and_drop(guard.extend(TTL), polls, delay);
         assert!(guard.is_valid());
         if done {
             assert!(guard.lease().valid_until() > before);
@@ -279,7 +283,7 @@ fn a_dropped_extend_does_not_change_the_guard() {
         drop(guard);
         assert!(
             fixture.is_clean(),
-            "seed {seed}: keys after {polls} polls and {pause:?}"
+            "seed {seed}: keys leaked after {polls} polls and {delay:?}"
         );
         fixture.sim.shutdown();
         done
@@ -287,8 +291,8 @@ fn a_dropped_extend_does_not_change_the_guard() {
 }
 
 #[test]
-fn a_lease_can_be_released_after_a_dropped_adopt() {
-    at_every_point(|seed, polls, pause| {
+fn lease_can_be_released_after_cancelled_adopt() {
+    for_each_cancel_point(|seed, polls, delay| {
         let fixture = CancellationTest::new(seed);
         let lease = fixture.acquire().into_lease();
         let adopted = Rc::new(Cell::new(false));
@@ -300,16 +304,16 @@ fn a_lease_can_be_released_after_a_dropped_adopt() {
                 drop(guard.into_lease());
             }
         };
-        let done = fixture.poll_and_drop(adopt, polls, pause);
+        let done = fixture.poll_and_drop(adopt, polls, delay);
         assert_eq!(done, adopted.get());
         let release = fixture.sim.block_on(fixture.redlock.release(&lease));
         assert!(
             release.is_released(),
-            "seed {seed}: lost after {polls} polls and {pause:?}"
+            "seed {seed}: lock lost after {polls} polls and {delay:?}"
         );
         assert!(
             fixture.is_clean(),
-            "seed {seed}: keys after {polls} polls and {pause:?}"
+            "seed {seed}: keys leaked after {polls} polls and {delay:?}"
         );
         fixture.sim.shutdown();
         done
@@ -317,7 +321,7 @@ fn a_lease_can_be_released_after_a_dropped_adopt() {
 }
 
 #[test]
-fn a_guard_can_outlive_its_redlock() {
+fn guard_can_outlive_its_redlock() {
     let scenario = scripted(|recorder| {
         let seed = recorder.seed();
         let fixture = CancellationTest::new(seed);
@@ -341,16 +345,16 @@ fn a_guard_can_outlive_its_redlock() {
     scenario.run(20);
 }
 
-/// Shows that the other tests can fail.
+/// Shows that the leak check in the other tests can fail.
 #[test]
-fn a_forgotten_guard_leaves_its_keys() {
+fn leaked_guard_leaves_its_keys() {
     let fixture = CancellationTest::new(1);
     std::mem::forget(fixture.acquire());
     assert!(!fixture.is_clean());
     fixture.sim.shutdown();
 }
 
-/// A body that needs three polls.
+/// Yields twice, so that it takes three polls to complete.
 async fn yield_twice() {
     for _ in 0..2 {
         let mut yielded = false;

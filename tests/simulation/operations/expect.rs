@@ -1,4 +1,4 @@
-//! What each client expects of its calls.
+//! Assertions that each client makes about its own calls. Failures are reported to the recorder.
 
 use std::{
     future::{Future, poll_fn},
@@ -12,7 +12,7 @@ use redlock_core::{Error, Guard, Lease, NodeResponse, NodeResult, Renewal, Vote}
 use super::workload::ClientWorkload;
 use crate::harness::Kind;
 
-/// When a client drops the future of a call.
+/// The point at which a client cancels a call by dropping its future.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CancelPoint {
     Never,
@@ -21,10 +21,10 @@ pub(crate) enum CancelPoint {
 }
 
 impl ClientWorkload {
-    /// Checks that no key of this client is left. Call this after all its calls and their cleanup
-    /// have ended.
-    pub(crate) fn expect_no_orphans(&self, when: &str) {
-        // Other tasks of this client may hold locks.
+    /// Asserts that this client left no keys behind. Call this only after all its calls and their
+    /// cleanup have completed.
+    pub(crate) fn assert_no_orphans(&self, when: &str) {
+        // The client's other tasks may still hold locks.
         if !self.settings.cleanup_is_complete() || self.settings.tasks > 1 {
             return;
         }
@@ -37,14 +37,14 @@ impl ClientWorkload {
                 let number = self.number;
                 self.recorder.fail(
                     Kind::Leftover,
-                    format!("an orphan of client {number} {when}: {node:?} has {key:?}"),
+                    format!("an orphaned key from client {number} {when}: {node:?} has {key:?}"),
                 );
             }
         }
     }
 
-    /// Runs the body of a `run`, and checks at each poll that the lock is held.
-    pub(crate) async fn expect_held_at_each_poll(
+    /// Drives a `run` closure's future, asserting on every poll that the lock is held.
+    pub(crate) async fn assert_held_at_each_poll(
         &self,
         lease: &Lease,
         body: impl Future<Output = ()>,
@@ -67,7 +67,7 @@ impl ClientWorkload {
                 let number = self.number;
                 self.recorder.fail(
                     Kind::BodyWithoutLock,
-                    format!("client {number} runs its body without the lock"),
+                    format!("client {number} ran its closure without the lock"),
                 );
             }
             body.as_mut().poll(cx)
@@ -75,19 +75,19 @@ impl ClientWorkload {
         .await;
     }
 
-    /// Checks that a new guard is valid, unless the client may have stalled.
-    pub(crate) fn expect_valid(&self, guard: &Guard) {
+    /// Asserts that a new guard is valid, unless the client may have stalled.
+    pub(crate) fn assert_valid(&self, guard: &Guard) {
         if self.settings.stalls == 0.0 && !self.sim.without_stalls(|| guard.is_valid()) {
             let number = self.number;
             self.recorder.fail(
                 Kind::WrongValidity,
-                format!("client {number} got a guard that is not valid"),
+                format!("client {number} got an invalid guard"),
             );
         }
     }
 
-    /// Checks that a lost lock was not extended on any node.
-    pub(crate) fn expect_no_requests(&self, error: &Error) {
+    /// Asserts that extending a lost lock failed without contacting any node.
+    pub(crate) fn assert_no_requests(&self, error: &Error) {
         if !matches!(error, Error::Lost { report: None, .. }) {
             let number = self.number;
             self.recorder.fail(
@@ -97,9 +97,8 @@ impl ClientWorkload {
         }
     }
 
-    /// Checks that the error reports a lost lock if so many nodes refused the extension that no
-    /// quorum remains.
-    pub(crate) fn expect_loss_if_certain(&self, error: &Error) {
+    /// Asserts that the error is `Lost` if enough nodes refused the extension to rule out a quorum.
+    pub(crate) fn assert_loss_if_certain(&self, error: &Error) {
         let refused = |node: &&NodeResult<NodeResponse>| {
             matches!(node.response(), Ok(NodeResponse::Vote(Vote::Refused(_))))
         };
@@ -110,13 +109,14 @@ impl ClientWorkload {
             let number = self.number;
             self.recorder.fail(
                 Kind::UnreportedLoss,
-                format!("client {number} has lost its lock, but the error was another one"),
+                format!("client {number} lost its lock, but got a different error"),
             );
         }
     }
 
-    /// Makes a call that may be cancelled, and checks that it ends within `limit`.
-    pub(crate) async fn limited<T>(
+    /// Runs a call until it completes or is cancelled, and asserts that this happens within
+    /// `limit`.
+    pub(crate) async fn call_within<T>(
         &self,
         name: &str,
         cancel: CancelPoint,
@@ -134,21 +134,21 @@ impl ClientWorkload {
         self.sim
             .log(format_args!("client {} ends {name}", self.number));
         let now = self.sim.now();
-        let took = self.sim.now().duration_since(start);
+        let elapsed = self.sim.now().duration_since(start);
         let steps = u32::try_from(self.sim.steps() - steps).unwrap_or(u32::MAX);
         let paused = self.sim.stalled() - stalled
             + self.freezes.frozen(self.number, start, now)
             + self.settings.step_time * steps;
-        if took > limit + limit / 100 + paused + Duration::from_micros(1) {
+        if elapsed > limit + limit / 100 + paused + Duration::from_micros(1) {
             let number = self.number;
             self.recorder.fail(Kind::Overdue, format!(
-                "client {number}: {name} took {took:?} instead of {limit:?}, with {paused:?} of pauses"
+                "client {number}: {name} took {elapsed:?} (limit {limit:?}, paused for {paused:?})"
             ));
         }
         result
     }
 
-    /// Returns `None` if the call was cancelled.
+    /// Runs a call up to its cancel point, returning `None` if it was cancelled.
     async fn until_cancelled<T>(
         &self,
         cancel: CancelPoint,
@@ -180,10 +180,10 @@ impl ClientWorkload {
     }
 
     pub(crate) fn cancel_point(&self) -> CancelPoint {
-        let longest = self.settings.network.max_latency * 3;
+        let max_delay = self.settings.network.max_latency * 3;
         match self.random().below(8) {
             0 => CancelPoint::AfterPolls(1 + self.random().below(12)),
-            1 => CancelPoint::After(self.random().between(Duration::ZERO, longest)),
+            1 => CancelPoint::After(self.random().between(Duration::ZERO, max_delay)),
             _ => CancelPoint::Never,
         }
     }

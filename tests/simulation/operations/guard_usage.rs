@@ -1,4 +1,4 @@
-//! What a client does with a lock that it holds.
+//! The part of the workload that uses a guard: extending, releasing, dropping and detaching it.
 
 use std::{
     panic::{AssertUnwindSafe, resume_unwind},
@@ -25,17 +25,17 @@ impl ClientWorkload {
                 .await;
             self.extend(&guard).await;
         }
-        let too_long = if self.random().chance(0.2) {
+        let overrun = if self.random().chance(0.2) {
             ttl
         } else {
             Duration::ZERO
         };
-        let duration = self.random().between(Duration::ZERO, ttl / 2) + too_long;
+        let duration = self.random().between(Duration::ZERO, ttl / 2) + overrun;
         let duration = if renewed { duration * 2 } else { duration };
-        let before = self.until(&guard);
+        let before = self.valid_until(&guard);
         let spare_nodes = guard.spare_nodes();
         self.client.sleep(duration).await;
-        if renewed && self.until(&guard) > before {
+        if renewed && self.valid_until(&guard) > before {
             self.saw("renewed");
         }
         if guard.spare_nodes() > spare_nodes {
@@ -45,7 +45,7 @@ impl ClientWorkload {
         self.invariants.ended(hold);
     }
 
-    /// Starts a task that waits for the loss of the lock.
+    /// Spawns a task that awaits `lost()` and records the result.
     fn listen_for_loss(&self, hold: u64, signal: LossSignal) {
         self.invariants.loss_listener_added(hold);
         let workload = self.clone();
@@ -64,7 +64,9 @@ impl ClientWorkload {
                 Some(_) => "loss reported: quorum",
             });
         };
-        self.client.spawn(listener).expect("the simulation runs");
+        self.client
+            .spawn(listener)
+            .expect("simulation should be running");
     }
 
     async fn extend(&self, guard: &Guard) {
@@ -73,14 +75,14 @@ impl ClientWorkload {
             .between(self.settings.ttl / 2, self.settings.ttl * 2);
         // A shorter TTL might be rejected as too short for the node timeout.
         let ttl = ttl.max(self.settings.ttl);
-        let before = self.until(guard);
+        let before = self.valid_until(guard);
         let timeout = self.settings.node_timeout;
         let cancel = self.cancel_point();
         let held = self.sim.without_stalls(|| guard.is_valid());
         let result = self
-            .limited("extend", cancel, timeout, guard.extend(ttl))
+            .call_within("extend", cancel, timeout, guard.extend(ttl))
             .await;
-        if self.until(guard) < before {
+        if self.valid_until(guard) < before {
             let number = self.number;
             self.recorder.fail(
                 Kind::WrongValidity,
@@ -93,9 +95,9 @@ impl ClientWorkload {
             Some(Err(error)) => {
                 self.saw("not extended");
                 if !held {
-                    self.expect_no_requests(&error);
+                    self.assert_no_requests(&error);
                 }
-                self.expect_loss_if_certain(&error);
+                self.assert_loss_if_certain(&error);
                 self.saw_error(&error);
             }
         }
@@ -123,15 +125,18 @@ impl ClientWorkload {
                     resume_unwind(Box::new("expected"))
                 });
                 let task = async move { drop::<Result<(), _>>(panics.catch_unwind().await) };
-                self.client.run(task).await.expect("the simulation runs");
+                self.client
+                    .run(task)
+                    .await
+                    .expect("simulation should be running");
                 self.saw("panicked");
             }
             1 | 2 if detaches => {
                 let lease = guard.into_lease();
-                self.recorder.gives_up(lease.token());
+                self.recorder.waive_validity(lease.token());
                 let release = self.redlock.release(&lease);
                 drop(
-                    self.limited("release lease", cancel, timeout, release)
+                    self.call_within("release lease", cancel, timeout, release)
                         .await,
                 );
                 self.saw("lease released");
@@ -142,7 +147,7 @@ impl ClientWorkload {
                 self.saw("dropped");
             }
             _ => match self
-                .limited("release", cancel, timeout, self.recorder.release(guard))
+                .call_within("release", cancel, timeout, self.recorder.release(guard))
                 .await
             {
                 Some(release) if release.is_released() => self.saw("released"),
@@ -153,17 +158,17 @@ impl ClientWorkload {
         }
     }
 
-    /// Continues with the lease, as another part of the same process would.
+    /// Adopts the lease, as another part of the same process would.
     async fn adopt(&self, lease: Lease) {
         let timeout = self.settings.node_timeout;
         let adopt = self.redlock.adopt(&lease);
         match self
-            .limited("adopt", CancelPoint::Never, timeout * 2, adopt)
+            .call_within("adopt", CancelPoint::Never, timeout * 2, adopt)
             .await
         {
             Some(Ok(guard)) => {
                 self.saw("adopted");
-                self.expect_valid(&guard);
+                self.assert_valid(&guard);
                 let expired =
                     self.sim.without_stalls(|| Some(self.client.now())) >= lease.valid_until();
                 if self.settings.stalls == 0.0 && expired {
@@ -177,7 +182,7 @@ impl ClientWorkload {
             }
             Some(Err(_)) | None => {
                 self.saw("not adopted");
-                self.recorder.gives_up(lease.token());
+                self.recorder.waive_validity(lease.token());
                 self.redlock.release(&lease).await;
             }
         }

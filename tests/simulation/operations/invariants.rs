@@ -1,3 +1,5 @@
+//! The invariant checker for the randomized workload.
+
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -10,7 +12,7 @@ use redlock_testkit::{MemoryNode, SimClient, SimRuntime};
 use super::tracked_hold::{HoldEnd, LossListener, Reservation, TrackedHold};
 use crate::harness::{CLOCK_ERROR, FreezeLog, Kind, Recorder, Settings, Violation};
 
-/// Checks after each step that the locks of all clients are consistent with each other and with the
+/// Checks after every step that all clients' locks are consistent with each other and with the
 /// nodes.
 pub(crate) struct Invariants {
     sim: SimRuntime,
@@ -46,12 +48,12 @@ impl Invariants {
         })
     }
 
-    /// Frozen clients may report losses late.
+    /// Allows frozen clients to report losses late.
     pub(crate) fn allow_freezes(&self, freezes: &FreezeLog) {
         self.state().freezes = freezes.clone();
     }
 
-    /// Adds a lock that a client has acquired. Returns the number of the hold.
+    /// Starts tracking a newly acquired lock and returns the hold's number.
     pub(crate) fn acquired(
         &self,
         client: &SimClient,
@@ -88,15 +90,15 @@ impl Invariants {
         number
     }
 
-    /// From now on, a task waits for the loss of the lock.
+    /// Records that a task is now awaiting `lost()` on this hold.
     pub(crate) fn loss_listener_added(&self, number: u64) {
         if let Some(hold) = self.state().holds.get_mut(&number) {
             hold.listener = LossListener::Waiting;
         }
     }
 
-    /// Records that the task waiting for the loss was notified. Returns whether the validity had
-    /// already ended, which is only allowed if the process was paused.
+    /// Records that the loss listener was notified. Returns whether the lock had already expired,
+    /// which is only allowed if the process was paused.
     pub(crate) fn loss_reported(&self, number: u64, reason: Option<LossReason>) -> bool {
         let mut late = false;
         let violation = self.sim.without_stalls(|| {
@@ -135,7 +137,7 @@ impl Invariants {
         late
     }
 
-    /// The holder is about to release or detach the lock.
+    /// Records that the holder is about to release or detach the lock.
     pub(crate) fn ending(&self, number: u64, end: HoldEnd) {
         self.check();
         self.sim.without_stalls(|| {
@@ -148,7 +150,7 @@ impl Invariants {
             let Some(hold) = holds.get_mut(&number) else {
                 return;
             };
-            // A lock that was lost before cannot be detached.
+            // A lock that's already lost can't be detached.
             let detached = end == HoldEnd::Detached && hold.signal.is_valid();
             hold.end = Some(if detached { end } else { HoldEnd::Released });
             // The grace period only protects a holder that is unaware of having lost the lock.
@@ -161,21 +163,21 @@ impl Invariants {
         });
     }
 
-    /// The hold has ended.
+    /// Stops tracking a hold.
     pub(crate) fn ended(&self, number: u64) {
         self.check();
         let hold = self.state().holds.remove(&number);
         drop(hold);
     }
 
-    /// Ends all holds.
+    /// Stops tracking all holds.
     pub(crate) fn end_all(&self) {
         let holds = std::mem::take(&mut self.state().holds);
         drop(holds);
     }
 
-    /// Called before each poll of a `run` body. No other client may hold the resource, and a quorum
-    /// must keep the key for at least the drift allowance plus the grace period.
+    /// Checks that it's safe to poll a `run` closure: no other client may hold the resource, and a
+    /// quorum must keep the key for at least the drift allowance plus the grace period.
     pub(crate) fn body_polled(&self, client: usize, resource: &Resource, token: &Token) {
         self.recorder.saw("body polled");
         let Settings { stalls, grace, .. } = *self.settings;
@@ -188,7 +190,7 @@ impl Invariants {
                 Duration::ZERO
             };
             self.reliable_grace() + drift
-        } else if grace > self.settings.longest_stall() {
+        } else if grace > self.settings.max_stall() {
             // Require no margin, because the client may have stalled since it read its clock.
             Duration::ZERO
         } else {
@@ -202,8 +204,8 @@ impl Invariants {
             if let Some(other) = others.next() {
                 let other = other.client_number;
                 return Some(Violation::new(
-                    Kind::BodyBesideHolder,
-                    format!("client {client} runs its body while client {other} holds {resource}"),
+                    Kind::BodyOverlapsHolder,
+                    format!("client {client} ran its closure while client {other} held {resource}"),
                 ));
             }
             let until = self.sim.now().saturating_add(kept_for);
@@ -211,7 +213,7 @@ impl Invariants {
             (!is_held).then(|| {
                 Violation::new(
                     Kind::BodyWithoutLock,
-                    format!("client {client} runs its body without the lock"),
+                    format!("client {client} ran its closure without the lock"),
                 )
             })
         });
@@ -224,10 +226,10 @@ impl Invariants {
     }
 
     fn find_violation(&self) -> Option<Violation> {
-        if self.sim.steps() > MOST_STEPS {
+        if self.sim.steps() > MAX_STEPS {
             return Some(Violation::new(
                 Kind::NoProgress,
-                format!("the run has not ended after {MOST_STEPS} steps"),
+                format!("the run did not finish within {MAX_STEPS} steps"),
             ));
         }
         let mut state = self.state();
@@ -260,10 +262,10 @@ impl Invariants {
             }
             hold.until = hold.client.now().saturating_add(remaining);
             if hold.invalid_since.is_some() {
-                // Another client may have held it meanwhile.
+                // Another client may have held the lock in the meantime.
                 return Some(Violation::new(
                     Kind::WrongValidity,
-                    format!("client {client}'s lock of {resource} became valid again"),
+                    format!("client {client}'s lock on {resource} became valid again"),
                 ));
             }
             if hold.until > hold.acquired.saturating_add(self.settings.max_hold) {
@@ -284,7 +286,7 @@ impl Invariants {
                 return Some(Violation::new(
                     Kind::ValidWithoutQuorum,
                     format!(
-                        "client {client}'s lock of {resource} is valid for longer than a quorum of keys"
+                        "client {client}'s lock on {resource} is valid for longer than a quorum of keys"
                     ),
                 ));
             }
@@ -292,7 +294,7 @@ impl Invariants {
         None
     }
 
-    /// Whether a quorum of nodes keeps the key until the end of validity and of the grace.
+    /// Returns whether a quorum keeps the key through the lock's validity and grace period.
     fn is_kept_by_quorum(&self, hold: &TrackedHold) -> bool {
         let until = hold
             .client
@@ -309,7 +311,7 @@ impl Invariants {
         self.nodes.iter().filter(keeps).count() > self.nodes.len() / 2
     }
 
-    /// The grace period after a lock is lost, during which no other client may hold it.
+    /// Returns the grace period that follows a lost lock, during which no other client may hold it.
     fn grace_after(&self, number: u64, hold: &TrackedHold, now: Moment) -> Option<Reservation> {
         if hold.end.is_some() || self.settings.grace.is_zero() || !self.settings.checks_nodes {
             return None;
@@ -317,10 +319,10 @@ impl Invariants {
         let until = now
             .min(hold.client.true_time(hold.until))
             .saturating_add(self.reliable_grace());
-        Some(hold.reservation(number, until, "within the grace"))
+        Some(hold.reservation(number, until, "within the grace period"))
     }
 
-    /// How long the grace period lasts in true time on a node with the fastest possible clock.
+    /// Returns how long the grace period lasts, in true time, on the fastest possible node clock.
     fn reliable_grace(&self) -> Duration {
         if self.settings.clock_error == 0.0 {
             return self.settings.grace;
@@ -328,7 +330,7 @@ impl Invariants {
         self.settings.grace.mul_f64(1.0 - 2.1 * CLOCK_ERROR)
     }
 
-    /// Whether the loss of an invalid lock should have been reported by now.
+    /// Returns whether an invalid lock's loss should have been reported by now.
     fn is_late(&self, hold: &TrackedHold, freezes: &FreezeLog, now: Moment) -> bool {
         let Some(invalid_since) = hold.invalid_since else {
             return false;
@@ -338,9 +340,9 @@ impl Invariants {
         }
         let until = hold.client.true_time(hold.until);
         let due = invalid_since.min(until.max(hold.client.true_time(hold.acquired)));
-        let paused = freezes.frozen(hold.client_number, due.saturating_sub(LEAD), now)
+        let paused = freezes.frozen(hold.client_number, due.saturating_sub(LOSS_LEAD_TIME), now)
             + (self.sim.stalled() - hold.stalled)
-            + self.settings.step_time * STEPS;
+            + self.settings.step_time * MAX_WAKEUP_STEPS;
         now.duration_since(due) > paused
     }
 
@@ -354,14 +356,14 @@ impl Invariants {
 }
 
 fn ttl(ttl: Duration) -> Ttl {
-    Ttl::new(ttl).expect("the settings are valid")
+    Ttl::new(ttl).expect("settings should be valid")
 }
 
 /// Far more steps than any run needs.
-const MOST_STEPS: u64 = 1_000_000;
+const MAX_STEPS: u64 = 1_000_000;
 
-/// How long before the end of validity a loss is reported.
-const LEAD: Duration = Duration::from_millis(2);
+/// How far ahead of expiry a loss is reported.
+const LOSS_LEAD_TIME: Duration = Duration::from_millis(2);
 
-/// How many other tasks may be polled before the one that is notified.
-const STEPS: u32 = 60;
+/// How many other tasks may be polled before the notified task runs.
+const MAX_WAKEUP_STEPS: u32 = 60;

@@ -1,3 +1,5 @@
+//! Verifies in the simulator that an unresponsive minority doesn't slow down lock operations.
+
 use std::time::Duration;
 
 use redlock_core::Redlock;
@@ -6,7 +8,7 @@ use redlock_testkit::{Network, SimCluster};
 use crate::harness::{index, scripted};
 
 #[test]
-fn a_hung_minority_costs_no_time() {
+fn unresponsive_minority_adds_no_latency() {
     let scenario = scripted(|recorder| {
         let sim = recorder.sim().clone();
         let cluster = SimCluster::new(&sim, 5);
@@ -20,22 +22,22 @@ fn a_hung_minority_costs_no_time() {
         for _ in 0..2 {
             cluster.nodes()[index(sim.random(), 5)].hang();
         }
-        // Messages that would arrive at the same time are a nanosecond apart.
+        // The simulator spaces simultaneous messages a nanosecond apart.
         let round_trip = Network::default().max_latency * 2 + Duration::from_nanos(10);
-        let expect_round_trip = |what: &str, start| {
-            let took = sim.now().duration_since(start);
-            assert!(took <= round_trip, "{what} took {took:?}");
+        let assert_one_round_trip = |operation: &str, start| {
+            let elapsed = sim.now().duration_since(start);
+            assert!(elapsed <= round_trip, "{operation} took {elapsed:?}");
         };
         sim.block_on(async {
             let start = sim.now();
             let guard = redlock.lock("r").try_acquire().await.unwrap().unwrap();
-            expect_round_trip("acquiring", start);
+            assert_one_round_trip("acquiring", start);
             let start = sim.now();
             guard.extend(Duration::from_secs(20)).await.unwrap();
-            expect_round_trip("extending", start);
+            assert_one_round_trip("extending", start);
             let start = sim.now();
             assert!(guard.release().await.is_released());
-            expect_round_trip("releasing", start);
+            assert_one_round_trip("releasing", start);
             let start = sim.now();
             redlock.lock("r").run(async |_| ()).await.unwrap();
             assert!(sim.now().duration_since(start) <= round_trip * 2);

@@ -1,4 +1,5 @@
-//! All operations of a plain lock in a random order, with all faults.
+//! Verifies a plain lock's safety and liveness invariants by running random operations under random
+//! faults in the simulator.
 
 mod cancellation;
 mod expect;
@@ -16,22 +17,22 @@ use self::run::run;
 use crate::harness::{BrokenAssumption, Checks, Kind, Scenario, Settings, seed_count};
 
 #[test]
-fn seeds_violate_no_invariant() {
+fn invariants_hold_under_random_faults() {
     let scenario = Scenario {
         workload: run,
         faults: Settings::valid,
         checks: Checks::All,
     };
     let totals = scenario.run(seed_count(5_000, 100_000));
-    totals.expect_events(&EXPECTED_EVENTS);
+    totals.assert_saw_all(&EXPECTED_EVENTS);
     // This event needs many consecutive split votes, so it only occurs in large runs.
     if totals.seeds >= 50_000 {
-        totals.expect_any("contended");
+        totals.assert_saw("contended");
     }
 }
 
-/// `lost()` must complete before the validity ends, and `run` must not poll its body afterwards. A
-/// process that is paused at that moment must be notified as soon as it continues.
+/// `lost()` must complete before the lock expires, and `run` must not poll its closure afterward. A
+/// process that's paused at the time must be notified as soon as it resumes.
 #[test]
 fn every_loss_is_reported_in_time() {
     let scenario = Scenario {
@@ -39,16 +40,16 @@ fn every_loss_is_reported_in_time() {
         faults: Settings::with_loss_listeners,
         checks: Checks::All,
     };
-    // Most seeds have no loss, so a few are not enough.
+    // Most seeds never lose a lock, so the default seed count is too low.
     let totals = scenario.run(seed_count(2_000, 10_000).max(60));
     assert!(totals.count("loss") >= totals.seeds / 2);
     assert!(totals.count("body polled") >= totals.seeds);
 }
 
-/// If nodes lose their data, two clients can hold a lock. But a client that learns that a majority
-/// has lost its key must report the loss at once.
+/// Data loss can break mutual exclusion, but a client that learns that a majority of nodes has lost
+/// its key must still report the loss immediately.
 #[test]
-fn a_lost_majority_is_reported() {
+fn quorum_loss_is_reported() {
     let scenario = Scenario {
         workload: run,
         faults: Settings::with_data_loss,
@@ -58,50 +59,51 @@ fn a_lost_majority_is_reported() {
 }
 
 #[test]
-fn several_connections_leave_no_keys() {
+fn reordering_across_connections_leaves_no_keys() {
     let scenario = Scenario {
         workload: run,
-        faults: Settings::with_several_connections,
+        faults: Settings::with_multiple_connections,
         checks: Checks::All,
     };
     scenario.run(seed_count(1_000, 5_000));
 }
 
 #[test]
-fn a_large_clock_jump_causes_two_holders() {
+fn large_clock_jump_breaks_mutual_exclusion() {
     let faults =
-        |random: &_| Settings::broken(random, BrokenAssumption::NoClockJumps).without_node_checks();
+        |random: &_| Settings::broken(random, BrokenAssumption::ClockJump).without_node_checks();
     assert_detected(Kind::TooManyHolders, faults);
-    assert_detected(Kind::BodyBesideHolder, faults);
+    assert_detected(Kind::BodyOverlapsHolder, faults);
 }
 
 #[test]
-fn lost_data_causes_two_holders() {
+fn data_loss_breaks_mutual_exclusion() {
     let faults =
-        |random: &_| Settings::broken(random, BrokenAssumption::NoDataLoss).without_node_checks();
-    assert_detected(Kind::TooManyHolders, faults);
-}
-
-#[test]
-fn too_much_clock_drift_causes_two_holders() {
-    let faults =
-        |random: &_| Settings::broken(random, BrokenAssumption::SmallDrift).without_node_checks();
+        |random: &_| Settings::broken(random, BrokenAssumption::DataLoss).without_node_checks();
     assert_detected(Kind::TooManyHolders, faults);
 }
 
 #[test]
-fn too_much_clock_drift_is_detected_on_the_nodes() {
-    let faults = |random: &_| Settings::broken(random, BrokenAssumption::SmallDrift);
+fn excessive_clock_drift_breaks_mutual_exclusion() {
+    let faults = |random: &_| {
+        Settings::broken(random, BrokenAssumption::ExcessiveDrift).without_node_checks()
+    };
+    assert_detected(Kind::TooManyHolders, faults);
+}
+
+#[test]
+fn excessive_clock_drift_leaves_lock_valid_without_quorum() {
+    let faults = |random: &_| Settings::broken(random, BrokenAssumption::ExcessiveDrift);
     assert_detected(Kind::ValidWithoutQuorum, faults);
 }
 
 #[test]
-fn keys_that_are_not_released_are_detected() {
-    let faults = |random: &_| Settings::broken(random, BrokenAssumption::ReleasesAreExecuted);
+fn unreleased_keys_are_detected() {
+    let faults = |random: &_| Settings::broken(random, BrokenAssumption::IgnoredRelease);
     assert_detected(Kind::Leftover, faults);
 }
 
-/// Shows that a check can fail, with faults that break an assumption of the lock.
+/// Asserts that faults that break a safety assumption trigger the given kind of violation.
 #[track_caller]
 fn assert_detected(kind: Kind, faults: fn(&SimRandom) -> Settings) {
     let scenario = Scenario {
@@ -109,7 +111,7 @@ fn assert_detected(kind: Kind, faults: fn(&SimRandom) -> Settings) {
         faults,
         checks: Checks::Only(kind),
     };
-    scenario.expect_violation(500);
+    scenario.assert_finds_violation(500);
 }
 
 /// Events that must occur at least once in a thousand seeds.

@@ -1,3 +1,5 @@
+//! Sets up and drives one run of the randomized workload.
+
 use std::{
     sync::{
         Arc,
@@ -28,10 +30,10 @@ struct SimRun {
     links: Vec<SimLink>,
     invariants: Arc<Invariants>,
     freezes: FreezeLog,
-    faults_are_over: Arc<AtomicBool>,
+    faults_stopped: Arc<AtomicBool>,
 }
 
-/// Lets clients work under faults, repairs the faults, and checks that all clients recover.
+/// Runs the clients under faults, then heals the cluster and checks that every client recovers.
 pub(crate) fn run(recorder: &Recorder, draw: impl Fn(&SimRandom) -> Settings) {
     let sim = recorder.sim().clone();
     let settings = Arc::new(draw(sim.random()));
@@ -57,8 +59,8 @@ impl SimRun {
         for node in cluster.nodes() {
             node.set_clock_rate(clock_rate(random, settings.clock_error));
         }
-        if settings.broken == Some(BrokenAssumption::NoDataLoss) {
-            recorder.nodes_lose_data();
+        if settings.broken == Some(BrokenAssumption::DataLoss) {
+            recorder.allow_data_loss();
         }
         let invariants = Invariants::new(recorder, cluster.nodes(), &settings);
         let hook = Arc::clone(&invariants);
@@ -66,12 +68,12 @@ impl SimRun {
         let clients: Vec<(SimClient, Vec<SimLink>)> = (0..settings.clients)
             .map(|_| (sim.client(), cluster.links()))
             .collect();
-        let faults_are_over = Arc::default();
-        let freezes = schedule(&sim, &settings, &cluster, &clients, &faults_are_over);
+        let faults_stopped = Arc::default();
+        let freezes = schedule(&sim, &settings, &cluster, &clients, &faults_stopped);
         invariants.allow_freezes(&freezes);
         let resources: Arc<[Resource]> = ["a", "b"][..settings.resources]
             .iter()
-            .map(|name| Resource::new(*name).expect("a name"))
+            .map(|name| Resource::new(*name).expect("name should be valid"))
             .collect();
         let mut workloads = Vec::new();
         let mut all_links = Vec::new();
@@ -84,7 +86,7 @@ impl SimRun {
                 .nodes(links.into_iter().map(|link| node(link, &client, &settings)))
                 .random(Arc::<TokenLog>::clone(&tokens))
                 .build()
-                .expect("the settings are valid");
+                .expect("settings should be valid");
             workloads.push(ClientWorkload {
                 sim: sim.clone(),
                 client,
@@ -108,7 +110,7 @@ impl SimRun {
             links: all_links,
             invariants,
             freezes,
-            faults_are_over,
+            faults_stopped,
         }
     }
 
@@ -118,7 +120,7 @@ impl SimRun {
             .await;
         if !matches!(
             self.settings.broken,
-            None | Some(BrokenAssumption::ReleasesAreExecuted)
+            None | Some(BrokenAssumption::IgnoredRelease)
         ) {
             return;
         }
@@ -129,51 +131,51 @@ impl SimRun {
         self.settle("at the end").await;
     }
 
-    /// Runs `work` for each task of each client at the same time.
+    /// Runs `work` concurrently on every task in every client.
     async fn for_each_task<F>(&self, work: impl Fn(ClientWorkload) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let mut ends = Vec::new();
+        let mut completions = Vec::new();
         let tasks = self
             .clients
             .iter()
             .flat_map(|client| vec![client; self.settings.tasks]);
         for workload in tasks {
-            let (end, ended) = oneshot::channel::<()>();
+            let (done, finished) = oneshot::channel::<()>();
             let client = workload.client.clone();
             let work = work(workload.clone());
             let task = async move {
                 work.await;
-                drop(end);
+                drop(done);
             };
-            client.spawn(task).expect("the simulation runs");
-            ends.push(ended);
+            client.spawn(task).expect("simulation should be running");
+            completions.push(finished);
         }
-        join_all(ends).await;
+        join_all(completions).await;
     }
 
     fn heal(&self) {
-        self.faults_are_over.store(true, Ordering::Relaxed);
+        self.faults_stopped.store(true, Ordering::Relaxed);
         self.sim.stalls(0.0, Duration::ZERO);
         self.cluster.heal();
         self.links.iter().for_each(SimLink::heal);
     }
 
-    /// Waits for the cleanup of all clients, and checks that no key is left.
+    /// Waits for every client's cleanup and checks that no keys are left behind.
     async fn settle(&self, when: &str) {
         let start = self.sim.now();
         let steps = self.sim.steps();
         for client in &self.clients {
             assert!(client.redlock.flush(FLUSH_TIMEOUT).await);
         }
-        let took = self.sim.now().duration_since(start);
+        let elapsed = self.sim.now().duration_since(start);
         let steps = u32::try_from(self.sim.steps() - steps).unwrap_or(u32::MAX);
-        let limit = self.longest_cleanup() + self.settings.step_time * steps;
-        if took > limit {
+        let limit = self.max_cleanup_time() + self.settings.step_time * steps;
+        if elapsed > limit {
             self.recorder.fail(
                 Kind::Overdue,
-                format!("cleanup {when} took {took:?}, longer than {limit:?}"),
+                format!("cleanup {when} took {elapsed:?}, longer than {limit:?}"),
             );
         }
         if !self.settings.cleanup_is_complete() {
@@ -191,13 +193,13 @@ impl SimRun {
             if let Some(key) = node.keys().first() {
                 self.recorder.fail(
                     Kind::Leftover,
-                    format!("an orphan {when}: {node:?} has {key:?}"),
+                    format!("an orphaned key {when}: {node:?} has {key:?}"),
                 );
             }
         }
     }
 
-    fn longest_cleanup(&self) -> Duration {
+    fn max_cleanup_time(&self) -> Duration {
         let Settings {
             network,
             ttl,
@@ -213,23 +215,22 @@ impl SimRun {
         });
         let frozen = frozen.max().unwrap_or_default();
         let messages = (network.max_spike + network.max_latency) * 2;
-        // Allow for the longest pause between release retries, plus the time of the retries
-        // themselves.
-        let mut longest = Duration::from_secs(1) + MS * 10 + messages + frozen;
-        // The release is postponed until the minimum hold time or the grace period is over.
-        longest += *min_hold.max(grace);
+        // Allow for the maximum delay between release retries, plus the retries themselves.
+        let mut limit = Duration::from_secs(1) + MS * 10 + messages + frozen;
+        // The release is deferred until the minimum hold time or grace period has elapsed.
+        limit += *min_hold.max(grace);
         if !self.settings.calls_return() {
-            // For a call that never returns, cleanup waits until the key must have expired.
-            longest += (*ttl * 2 + *grace) * 2 + *node_timeout + Duration::from_millis(200);
+            // If a call never returns, cleanup waits until the key is certain to have expired.
+            limit += (*ttl * 2 + *grace) * 2 + *node_timeout + Duration::from_millis(200);
         }
-        longest + longest / 50
+        limit + limit / 50
     }
 }
 
-/// The node behind the link. It refuses releases if the scenario requires that.
+/// Wraps a link in a node that refuses releases if the scenario calls for it.
 fn node(link: SimLink, client: &SimClient, settings: &Settings) -> FaultyNode<SimLink> {
     let node = FaultyNode::with_runtime(link, client.to_runtime());
-    if settings.broken == Some(BrokenAssumption::ReleasesAreExecuted) {
+    if settings.broken == Some(BrokenAssumption::IgnoredRelease) {
         node.set_rule(|kind, _| match kind {
             RequestKind::Release => Fault::Refuse,
             _ => Fault::None,

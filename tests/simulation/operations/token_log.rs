@@ -1,3 +1,5 @@
+//! Tracks the tokens that each client generates, so that leaked keys can be traced to their owner.
+
 use std::{
     collections::BTreeSet,
     sync::{Mutex, PoisonError},
@@ -6,7 +8,7 @@ use std::{
 use redlock_core::{Random, RandomError, Token};
 use redlock_testkit::SimRandom;
 
-/// The random numbers of one client, with a record of all tokens that were created from them.
+/// A client's random source, which records every token generated from it.
 #[derive(Debug)]
 pub(crate) struct TokenLog {
     random: SimRandom,

@@ -1,40 +1,42 @@
+//! The state that the invariant checker tracks for each held lock.
+
 use std::time::Duration;
 
 use redlock_core::{LossSignal, Moment, Resource, Token};
 use redlock_testkit::SimClient;
 
-/// A lock that a client holds, or believes that it holds.
+/// A lock that a client holds, or believes it holds.
 pub(crate) struct TrackedHold {
     pub(crate) client: SimClient,
     pub(crate) client_number: usize,
     pub(crate) resource: Resource,
     pub(crate) token: Token,
-    /// Reports the validity of the lock without changing anything.
+    /// Reports the lock's validity without side effects.
     pub(crate) signal: LossSignal,
     /// When the acquire began, on the client's clock.
     pub(crate) started: Moment,
     /// When the lock was acquired, on the client's clock.
     pub(crate) acquired: Moment,
     pub(crate) min_hold: Duration,
-    /// The end of validity when the lock was last valid, on the client's clock.
+    /// The last expiry observed while the lock was valid, on the client's clock.
     pub(crate) until: Moment,
     /// When the lock was first seen to be invalid, in true time.
     pub(crate) invalid_since: Option<Moment>,
     pub(crate) end: Option<HoldEnd>,
     pub(crate) listener: LossListener,
-    /// The total time of all stalls before the lock was acquired.
+    /// The total stall time before the lock was acquired.
     pub(crate) stalled: Duration,
 }
 
-/// How the holder has ended a hold.
+/// How the holder gave up its guard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HoldEnd {
     Released,
-    /// The lease was taken out of the guard.
+    /// The guard was converted into a lease.
     Detached,
 }
 
-/// Whether a task waits for the loss of the lock.
+/// The state of the task awaiting `lost()`, if there is one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LossListener {
     None,
@@ -44,12 +46,12 @@ pub(crate) enum LossListener {
 
 /// A period after a hold during which no other client may acquire the resource.
 pub(crate) struct Reservation {
-    /// The number of the hold.
+    /// The hold's number.
     pub(crate) number: u64,
     pub(crate) client_number: usize,
     pub(crate) token: Token,
     pub(crate) resource: Resource,
-    /// In true time.
+    /// When the reservation expires, in true time.
     pub(crate) until: Moment,
     pub(crate) reason: &'static str,
 }

@@ -1,4 +1,4 @@
-//! The limit for overload must not throttle an idle node that is only distant.
+//! Verifies in the simulator that admission control doesn't mistake high latency for overload.
 
 use std::time::Duration;
 
@@ -8,48 +8,55 @@ use redlock_testkit::Network;
 use crate::harness::{Fleet, Log, MS, SECOND};
 
 #[test]
-fn a_round_trip_that_varies_costs_no_rate() {
-    check([MS, 100 * MS], |client| client.timeout(500 * MS));
+fn throughput_survives_latency_jitter() {
+    assert_not_throttled([MS, 100 * MS], |client| client.timeout(500 * MS));
 }
 
 #[test]
-fn a_round_trip_that_rises_costs_hurried_callers_no_rate() {
-    check([70 * MS; 2], |client| client.timeout(250 * MS));
+fn throughput_survives_rising_latency_with_short_timeout() {
+    assert_not_throttled([70 * MS; 2], |client| client.timeout(250 * MS));
 }
 
 #[test]
-fn a_round_trip_that_rises_costs_short_locks_no_rate() {
-    check([100 * MS; 2], |client| client.ttl(2 * SECOND));
+fn throughput_survives_rising_latency_with_short_ttl() {
+    assert_not_throttled([100 * MS; 2], |client| client.ttl(2 * SECOND));
 }
 
 #[test]
-fn a_round_trip_that_rises_to_400_ms_costs_no_rate() {
-    check([400 * MS; 2], |client| client);
+fn throughput_survives_round_trip_rising_to_400_ms() {
+    assert_not_throttled([400 * MS; 2], |client| client);
 }
 
-/// Such callers are skipped in the admission queue, and must not keep later ones out.
+/// The admission queue skips callers that are short on time. They must not block later callers.
 #[test]
-fn callers_with_time_for_only_one_round_trip_keep_their_rate() {
-    check([400 * MS; 2], |client| client.timeout(500 * MS));
+fn throughput_survives_timeout_that_fits_only_one_round_trip() {
+    assert_not_throttled([400 * MS; 2], |client| client.timeout(500 * MS));
 }
 
-/// The round trip changes from 1 ms to this range, while 200 free locks a second are offered.
-fn check(round_trip: [Duration; 2], settings: fn(RedlockBuilder) -> RedlockBuilder) {
+/// Asserts that at least 90% of `LOAD` uncontended calls per second succeed after the round-trip
+/// time rises from 1 ms to the given range.
+fn assert_not_throttled(
+    round_trip: [Duration; 2],
+    configure: fn(RedlockBuilder) -> RedlockBuilder,
+) {
     let fleet = Fleet::new(1, MS / 2);
-    let redlock = settings(fleet.builder(Duration::ZERO)).build().unwrap();
-    rate(&fleet, &redlock, 1);
+    let redlock = configure(fleet.builder(Duration::ZERO)).build().unwrap();
+    throughput(&fleet, &redlock, 1);
     fleet.cluster.network(Network {
         min_latency: round_trip[0] / 2,
         max_latency: round_trip[1] / 2,
         ..Network::default()
     });
-    let rate = rate(&fleet, &redlock, 20);
-    println!("{round_trip:?}: {rate} a second");
-    assert!(rate >= 180, "{rate} of {LOAD} a second");
+    let throughput = throughput(&fleet, &redlock, 20);
+    println!("{round_trip:?}: {throughput} locks/s");
+    assert!(
+        throughput >= 180,
+        "only {throughput} of {LOAD} calls/s succeeded"
+    );
 }
 
-/// How many calls a second succeed within this many seconds.
-fn rate(fleet: &Fleet, redlock: &Redlock, seconds: u32) -> u32 {
+/// Applies the load for `seconds` and returns the number of successful calls per second.
+fn throughput(fleet: &Fleet, redlock: &Redlock, seconds: u32) -> u32 {
     let random = fleet.sim.random();
     let successes = Log::default();
     for _ in 0..LOAD * seconds {

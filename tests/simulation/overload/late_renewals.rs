@@ -1,4 +1,5 @@
-//! Thousands of locks whose renewals fall behind.
+//! Verifies the limit on concurrent renewals when thousands of them fall behind on a simulated
+//! node.
 
 use std::{future::pending, ops::Range};
 
@@ -9,40 +10,40 @@ use redlock_testkit::{SimLink, SimRuntime};
 use crate::harness::{Fleet, Intercepted, Interceptor, Log, MS, SECOND};
 
 #[test]
-fn late_renewals_are_not_sent_all_at_once() {
+fn late_renewals_have_bounded_concurrency() {
     let fleet = Fleet::new(1, MS);
     let start = fleet.sim.now();
     let in_flight = Log::default();
     let stall = Stall {
         sim: fleet.sim.clone(),
-        time: start.saturating_add(2 * SECOND)..start.saturating_add(6_500 * MS),
+        period: start.saturating_add(2 * SECOND)..start.saturating_add(6_500 * MS),
         in_flight: in_flight.clone(),
     };
-    let guards = hold(&fleet, stall, 3_000);
+    let guards = acquire_locks(&fleet, stall, 3_000);
     fleet.sim.advance(12 * SECOND);
-    // The first 128 renewals time out during the stall, and so move the window.
+    // The first 128 renewals time out during the stall, which advances the window.
     assert_eq!(in_flight.len(), 128 + 1_024, "renewals in flight");
     assert!(guards.iter().all(Guard::is_valid));
 }
 
-/// With a plain limit, the hanging renewals would take all places.
+/// With a simple concurrency limit, the hanging renewals would occupy every slot.
 #[test]
-fn renewals_that_hang_do_not_cost_the_other_locks() {
+fn hanging_renewals_do_not_starve_other_renewals() {
     let fleet = Fleet::new(1, MS);
-    let guards = hold(&fleet, HangingMaster, 9_000);
+    let guards = acquire_locks(&fleet, HangingMaster, 9_000);
     fleet.sim.advance(12 * SECOND);
     for guard in &guards {
         let name = guard.resource().as_str();
         assert_eq!(
             guard.is_valid(),
-            !HangingMaster::has(name),
-            "is {name} held?"
+            !HangingMaster::owns(name),
+            "wrong validity for lock {name}"
         );
     }
 }
 
-/// Acquires locks whose names are numbers.
-fn hold(fleet: &Fleet, interceptor: impl Interceptor, count: u32) -> Vec<Guard> {
+/// Acquires `count` numbered locks through `interceptor`.
+fn acquire_locks(fleet: &Fleet, interceptor: impl Interceptor, count: u32) -> Vec<Guard> {
     let link = fleet.cluster.links().remove(0);
     let builder = fleet.builder_on([Intercepted { link, interceptor }]);
     let redlock = builder.build().unwrap();
@@ -50,29 +51,29 @@ fn hold(fleet: &Fleet, interceptor: impl Interceptor, count: u32) -> Vec<Guard> 
     fleet.sim.block_on(try_join_all(locks)).unwrap()
 }
 
-/// Holds back the requests of a period until its end.
+/// Delays every request sent during `period` until the period is over.
 struct Stall {
     sim: SimRuntime,
-    time: Range<Moment>,
+    period: Range<Moment>,
     in_flight: Log<()>,
 }
 
 impl Interceptor for Stall {
     async fn call(&self, link: &SimLink, request: &Request) -> Result<Reply, NodeError> {
         let now = self.sim.now();
-        if self.time.contains(&now) {
+        if self.period.contains(&now) {
             self.in_flight.add(());
-            self.sim.sleep(self.time.end.duration_since(now)).await;
+            self.sim.sleep(self.period.end.duration_since(now)).await;
         }
         link.call(request).await
     }
 }
 
-/// One of the three masters of a cluster, which answers no renewal.
+/// Simulates a three-master Redis Cluster in which one master never responds to renewals.
 struct HangingMaster;
 
 impl HangingMaster {
-    fn has(name: &str) -> bool {
+    fn owns(name: &str) -> bool {
         name.parse::<u32>().unwrap() % 3 == 0
     }
 }
@@ -80,7 +81,7 @@ impl HangingMaster {
 impl Interceptor for HangingMaster {
     async fn call(&self, link: &SimLink, request: &Request) -> Result<Reply, NodeError> {
         let is_renewal = matches!(request.operation, Operation::Extend { .. });
-        if is_renewal && Self::has(request.resource().as_str()) {
+        if is_renewal && Self::owns(request.resource().as_str()) {
             return pending().await;
         }
         link.call(request).await

@@ -1,7 +1,7 @@
-//! More free locks than the nodes can grant. Each call locks a name of its own, and ten other locks
-//! are held all the time.
+//! Verifies backpressure when one client requests more uncontended locks than the simulated nodes
+//! can grant. Each call locks a different resource, while ten other locks are held throughout.
 //!
-//! A node needs 5 ms for each request, so it can grant and release 100 locks a second.
+//! A node takes 5 ms per request, so it can serve 100 lock/unlock cycles per second.
 
 use std::time::Duration;
 
@@ -12,31 +12,31 @@ use crate::harness::{Fleet, Log, MS, SECOND, scripted, seed_count};
 
 #[test]
 #[ignore = "slow"]
-fn an_overloaded_client_keeps_its_locks_and_its_rate() {
+fn overloaded_client_keeps_locks_and_throughput() {
     let scenario = scripted(|recorder| {
         let seed = recorder.seed();
         let nodes = [1, 3][(seed % 2) as usize];
         let timeout = [None, Some(200 * MS), Some(2 * SECOND)][(seed % 3) as usize];
-        let rate = |load| {
+        let throughput = |load| {
             let client = Client::new(seed, nodes);
             if nodes == 3 && seed % 4 == 1 {
                 client.fleet.nodes()[0].hang();
             }
-            let rate = client.rate(load, timeout);
+            let throughput = client.throughput(load, timeout);
             assert!(
-                client.holds_its_locks(),
-                "seed {seed}: held locks were lost at {load} calls a second"
+                client.still_holds_locks(),
+                "seed {seed}: held locks were lost at {load} calls/s"
             );
-            rate
+            throughput
         };
-        let highest = rate(80).max(rate(100));
-        let overloaded = rate(250).min(rate(10 * highest));
-        println!("seed {seed}: at most {highest} a second, {overloaded} under overload");
-        // Callers with a short timeout are promised no rate under overload.
-        let is_hurried = timeout == Some(200 * MS);
+        let peak = throughput(80).max(throughput(100));
+        let overloaded = throughput(250).min(throughput(10 * peak));
+        println!("seed {seed}: {peak} locks/s at peak, {overloaded} under overload");
+        // Throughput under overload isn't guaranteed for callers with a short timeout.
+        let has_short_timeout = timeout == Some(200 * MS);
         assert!(
-            is_hurried || (highest >= 80 && overloaded * 2 >= highest),
-            "seed {seed}: the rate has collapsed"
+            has_short_timeout || (peak >= 80 && overloaded * 2 >= peak),
+            "seed {seed}: throughput collapsed"
         );
     });
     scenario.run(seed_count(12, 60));
@@ -44,17 +44,17 @@ fn an_overloaded_client_keeps_its_locks_and_its_rate() {
 
 #[test]
 #[ignore = "slow"]
-fn held_locks_survive_nodes_that_become_slow_under_load() {
+fn held_locks_survive_node_slowdown_under_load() {
     let client = Client::new(1, 3);
     client.fleet.cluster.service_time(MS / 20);
-    assert!(client.rate(1_000, None) > 900);
+    assert!(client.throughput(1_000, None) > 900);
     client.fleet.cluster.service_time(SERVICE_TIME);
-    assert!(client.rate(1_000, None) >= 80);
-    assert!(client.holds_its_locks());
+    assert!(client.throughput(1_000, None) >= 80);
+    assert!(client.still_holds_locks());
 }
 
 #[test]
-fn all_tries_of_a_burst_succeed() {
+fn try_acquire_burst_succeeds() {
     for nodes in [1, 3] {
         let client = Client::new(1, nodes);
         let (results, _) = client.burst(64);
@@ -63,20 +63,20 @@ fn all_tries_of_a_burst_succeed() {
 }
 
 #[test]
-fn a_burst_takes_a_few_round_trips_to_distant_nodes() {
-    let client = Client::on(Fleet::new(3, 50 * MS));
+fn burst_to_high_latency_nodes_takes_few_round_trips() {
+    let client = Client::from_fleet(Fleet::new(3, 50 * MS));
     client.fleet.nodes()[0].hang();
-    let (results, took) = client.burst(1_000);
+    let (results, elapsed) = client.burst(1_000);
     assert!(results.iter().all(Result::is_ok));
-    assert!(took < 12 * 100 * MS, "{took:?}");
+    assert!(elapsed < 12 * 100 * MS, "{elapsed:?}");
 }
 
 #[test]
-fn a_burst_learns_of_an_outage_within_one_node_timeout() {
+fn burst_detects_quorum_loss_within_one_node_timeout() {
     let client = Client::new(1, 3);
     client.fleet.nodes()[0].hang();
     client.fleet.nodes()[1].hang();
-    let (results, took) = client.burst(1_000);
+    let (results, elapsed) = client.burst(1_000);
     for result in results {
         let error = result.unwrap_err().to_string();
         assert!(
@@ -84,13 +84,13 @@ fn a_burst_learns_of_an_outage_within_one_node_timeout() {
             "{error}"
         );
     }
-    // The clean-up of the first eight attempts can add a little.
-    assert!(took < 2_100 * MS, "{took:?}");
+    // Allow a little extra time to clean up the first eight attempts.
+    assert!(elapsed < 2_100 * MS, "{elapsed:?}");
 }
 
 #[test]
-fn a_lock_with_a_short_node_timeout_does_not_fail_the_others() {
-    let client = Client::on(Fleet::new(1, 20 * MS));
+fn short_node_timeout_does_not_fail_other_locks() {
+    let client = Client::from_fleet(Fleet::new(1, 20 * MS));
     for number in 0..8 {
         let lock = client.redlock.lock(format!("short{number}")).ttl(100 * MS);
         client
@@ -103,7 +103,7 @@ fn a_lock_with_a_short_node_timeout_does_not_fail_the_others() {
 }
 
 #[test]
-fn a_timeout_ends_the_wait_behind_other_attempts() {
+fn timeout_applies_in_admission_queue() {
     let client = Client::new(1, 1);
     for number in 0..1_000 {
         let lock = client.redlock.lock(format!("r{number}"));
@@ -111,12 +111,12 @@ fn a_timeout_ends_the_wait_behind_other_attempts() {
     }
     client.fleet.sim.advance(MS);
     let call = client.redlock.lock("late").timeout(SECOND).into_future();
-    let check = |result| assert!(matches!(result, Err(Error::TimedOut { .. })));
-    assert_eq!(client.fleet.time(call.map(check)), SECOND);
+    let assert_timed_out = |result| assert!(matches!(result, Err(Error::TimedOut { .. })));
+    assert_eq!(client.fleet.time(call.map(assert_timed_out)), SECOND);
 }
 
 #[test]
-fn futures_that_are_no_longer_polled_delay_other_attempts_only_like_polled_ones() {
+fn unpolled_futures_do_not_block_admission() {
     let client = Client::new(1, 1);
     let lock = |number| client.redlock.lock(format!("r{number}")).into_future();
     let mut stalled: Vec<_> = (0..1_000).map(lock).collect();
@@ -129,19 +129,19 @@ fn futures_that_are_no_longer_polled_delay_other_attempts_only_like_polled_ones(
                 .is_none()
         );
     }
-    let took = client
+    let elapsed = client
         .fleet
         .time(lock(1_000).map(|result| drop(result.unwrap())));
-    // The node needs five seconds for the earlier attempts, as if they were polled.
-    assert!(took < 1_020 * SERVICE_TIME, "{took:?}");
+    // The node takes five seconds to serve the earlier attempts, whether or not they're polled.
+    assert!(elapsed < 1_020 * SERVICE_TIME, "{elapsed:?}");
 
-    // The lock that was granted meanwhile has expired, and must not be returned.
+    // The lock granted in the meantime expires, so the future must not return that stale grant.
     client.fleet.sim.advance(20 * SECOND);
     let guard = client.fleet.sim.block_on(stalled.pop().unwrap());
     assert!(guard.unwrap().is_valid());
 }
 
-/// One process with its nodes.
+/// A process, the locks it holds throughout the test, and its nodes.
 struct Client {
     redlock: Redlock,
     held: Vec<Guard>,
@@ -152,10 +152,10 @@ impl Client {
     fn new(seed: u64, nodes: usize) -> Self {
         let fleet = Fleet::with_seed(seed, nodes, MS / 10);
         fleet.cluster.service_time(SERVICE_TIME);
-        Self::on(fleet)
+        Self::from_fleet(fleet)
     }
 
-    fn on(fleet: Fleet) -> Self {
+    fn from_fleet(fleet: Fleet) -> Self {
         let redlock = fleet.process();
         let hold = |number| fleet.acquire(redlock.lock(format!("held{number}")));
         let held = (0..10).map(hold).collect();
@@ -166,13 +166,13 @@ impl Client {
         }
     }
 
-    fn holds_its_locks(&self) -> bool {
+    fn still_holds_locks(&self) -> bool {
         self.held.iter().all(Guard::is_valid)
     }
 
-    /// Makes this many calls a second at random times, for more than a TTL. Returns how many a
-    /// second have succeeded by then.
-    fn rate(&self, load: u32, timeout: Option<Duration>) -> u32 {
+    /// Makes `load` calls per second at random intervals, for longer than one TTL, and returns the
+    /// number of successful calls per second.
+    fn throughput(&self, load: u32, timeout: Option<Duration>) -> u32 {
         const SECONDS: u32 = 12;
         let sim = &self.fleet.sim;
         let successes = Log::default();
@@ -193,7 +193,7 @@ impl Client {
         u32::try_from(successes.len()).unwrap() / SECONDS
     }
 
-    /// Tries this many locks at once. Returns the results, and how long the last one took.
+    /// Tries to acquire `calls` locks concurrently, and returns the results and the elapsed time.
     fn burst(&self, calls: usize) -> (Vec<Result<(), Error>>, Duration) {
         let call = async |number| {
             let guard = self
@@ -201,7 +201,7 @@ impl Client {
                 .lock(format!("r{number}"))
                 .try_acquire()
                 .await?;
-            assert!(guard.is_some(), "the lock is free");
+            assert!(guard.is_some(), "the lock should be free");
             Ok(())
         };
         let start = self.fleet.sim.now();

@@ -1,4 +1,5 @@
-//! More calls than the lock or the nodes can serve.
+//! Verifies in the simulator how clients behave when the load exceeds what a lock or its nodes can
+//! serve.
 
 mod high_latency;
 mod late_renewals;

@@ -1,5 +1,5 @@
-//! More calls than a lock can serve. Each holds it for 1 ms, and has a timeout of 100 ms. The nodes
-//! are 1 ms away.
+//! Verifies the throughput of a single overloaded lock on simulated nodes with 1 ms of latency.
+//! Each caller holds the lock for 1 ms and has a 100 ms timeout.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering},
@@ -13,10 +13,10 @@ use crate::harness::{Fleet, Log, MS, SECOND};
 
 type Call = fn(&Redlock) -> BoxFuture<'static, Result<Guard, Error>>;
 
-/// Ten times the load that a lock can serve leaves at least 80 % of its highest rate.
+/// At ten times its capacity, a lock sustains at least 80% of its peak throughput.
 #[test]
 #[ignore = "slow"]
-fn an_overloaded_lock_keeps_its_rate() {
+fn overloaded_lock_keeps_throughput() {
     let lock: Call = |redlock| redlock.lock("r").into_future();
     let permit: Call = |redlock| {
         let semaphore = redlock.semaphore("s", 1);
@@ -26,7 +26,7 @@ fn an_overloaded_lock_keeps_its_rate() {
         let rw_lock = redlock.rw_lock("s");
         async move { rw_lock.write().await }.boxed()
     };
-    let labelled: Call = |redlock| {
+    let labeled: Call = |redlock| {
         static CALLS: AtomicU32 = AtomicU32::new(0);
         let label = CALLS.fetch_add(1, Ordering::Relaxed).to_string();
         let semaphore = redlock
@@ -37,27 +37,30 @@ fn an_overloaded_lock_keeps_its_rate() {
     let calls = [
         ("lock", lock),
         ("semaphore", permit),
-        ("semaphore with a label for each call", labelled),
+        ("semaphore with per-call labels", labeled),
         ("writer", write),
     ];
     for (name, call) in calls {
         for (nodes, processes) in [(1, 1), (3, 1), (1, 4), (3, 4)] {
-            let successes = |calls| successes(call, nodes, processes, calls);
-            let highest = [80, 150, 300].map(successes).into_iter().max().unwrap_or(0);
-            let overloaded = successes(10 * highest.max(1));
-            let result = format!(
+            let count_successes = |calls| count_successes(call, nodes, processes, calls);
+            let peak = [80, 150, 300]
+                .map(count_successes)
+                .into_iter()
+                .max()
+                .unwrap_or(0);
+            let overloaded = count_successes(10 * peak.max(1));
+            let summary = format!(
                 "{name}, {nodes} nodes, {processes} processes: \
-                 at most {highest} a second, {overloaded} at ten times that load"
+                 {peak} locks/s at peak, {overloaded} at ten times that load"
             );
-            println!("{result}");
-            assert!(highest >= 75 && overloaded * 10 >= highest * 8, "{result}");
+            println!("{summary}");
+            assert!(peak >= 75 && overloaded * 10 >= peak * 8, "{summary}");
         }
     }
 }
 
-/// Makes this many calls at random times within about a second, and returns how many have succeeded
-/// by then.
-fn successes(call: Call, nodes: usize, processes: usize, calls: u32) -> u32 {
+/// Spreads `calls` calls randomly over about a second, and returns how many succeeded in that time.
+fn count_successes(call: Call, nodes: usize, processes: usize, calls: u32) -> u32 {
     let fleet = Fleet::new(nodes, MS);
     let build = |_| {
         fleet

@@ -1,5 +1,6 @@
-//! Several processes with default settings share a node that grants 125 locks a second. Ten other
-//! locks are held all the time.
+//! Verifies admission control when the simulated backend is slow. In most tests, processes with
+//! default settings share a node that grants 125 locks per second, while ten other locks are held
+//! throughout.
 
 use std::time::Duration;
 
@@ -14,24 +15,24 @@ use crate::harness::{Fleet, Log, MS, SECOND};
 
 #[test]
 #[ignore = "slow"]
-fn many_processes_keep_their_locks_and_their_rate() {
-    // A plain lock keeps half of its highest rate. Other calls are promised none.
+fn held_locks_survive_multi_process_overload() {
+    // Plain locks sustain half their peak throughput. There's no such guarantee for other calls.
     let kinds: [(&str, Call, Option<u32>); 3] = [
         ("lock", lock, Some(63)),
         ("semaphore", permit, None),
         ("read", read, None),
     ];
-    for (name, call, lowest) in kinds {
+    for (name, call, min_throughput) in kinds {
         for processes in [1, 2, 8, 32] {
             for load in [250, 1_250] {
-                let store = SlowStore::new(processes);
-                let rate = store.rate(call, load);
+                let backend = SlowBackend::new(processes);
+                let throughput = backend.throughput(call, load);
                 let case =
-                    format!("{name}, {processes} processes, {load} offered: {rate} a second");
+                    format!("{name}, {processes} processes, {load} calls/s: {throughput} locks/s");
                 println!("{case}");
-                assert!(store.holds_its_locks(), "held locks were lost: {case}");
-                if let Some(lowest) = lowest {
-                    assert!(rate >= lowest, "the rate has collapsed: {case}");
+                assert!(backend.still_holds_locks(), "held locks were lost: {case}");
+                if let Some(min_throughput) = min_throughput {
+                    assert!(throughput >= min_throughput, "throughput collapsed: {case}");
                 }
             }
         }
@@ -40,44 +41,47 @@ fn many_processes_keep_their_locks_and_their_rate() {
 
 #[test]
 #[ignore = "slow"]
-fn processes_that_start_during_an_overload_cost_no_lock() {
-    let mut store = SlowStore::new(1);
+fn held_locks_survive_processes_starting_during_overload() {
+    let mut backend = SlowBackend::new(1);
     for _ in 0..8 {
-        let rate = store.rate(lock, 1_250);
-        println!("{} processes: {rate} a second", store.processes.len());
-        assert!(rate >= 90);
-        // It has never seen the node without a queue, and its callers wait for long.
-        let process = store.fleet.builder(Duration::ZERO).timeout(10 * SECOND);
-        store.processes.push(process.build().unwrap());
+        let throughput = backend.throughput(lock, 1_250);
+        println!(
+            "{} processes: {throughput} locks/s",
+            backend.processes.len()
+        );
+        assert!(throughput >= 90);
+        // The new process has never seen the node without a backlog, and it has a long timeout.
+        let process = backend.fleet.builder(Duration::ZERO).timeout(10 * SECOND);
+        backend.processes.push(process.build().unwrap());
     }
-    assert!(store.holds_its_locks());
+    assert!(backend.still_holds_locks());
 }
 
 #[test]
-fn processes_that_send_a_burst_together_lose_no_held_lock() {
-    let store = SlowStore::new(8);
+fn held_locks_survive_concurrent_bursts() {
+    let backend = SlowBackend::new(8);
     let successes = Log::default();
-    for (process, redlock) in store.processes.iter().enumerate() {
+    for (process, redlock) in backend.processes.iter().enumerate() {
         for number in 0..300 {
             let lock = redlock.lock(format!("r{process}:{number}"));
             let successes = successes.clone();
-            store.fleet.spawn(async move {
+            backend.fleet.spawn(async move {
                 drop(lock.timeout(60 * SECOND).await.unwrap());
                 successes.add(());
             });
         }
     }
-    store.fleet.sim.advance(40 * SECOND);
-    assert!(store.holds_its_locks());
+    backend.fleet.sim.advance(40 * SECOND);
+    assert!(backend.still_holds_locks());
     assert_eq!(successes.len(), 8 * 300);
 }
 
 #[test]
 #[ignore = "slow"]
-fn tries_of_a_full_semaphore_cost_no_permit() {
-    let store = SlowStore::new(2);
-    let semaphore = store.processes[0].semaphore("full", 64);
-    let permits = store
+fn held_permits_survive_try_acquire_load_on_full_semaphore() {
+    let backend = SlowBackend::new(2);
+    let semaphore = backend.processes[0].semaphore("full", 64);
+    let permits = backend
         .fleet
         .sim
         .block_on(semaphore.acquire_many(64))
@@ -85,64 +89,66 @@ fn tries_of_a_full_semaphore_cost_no_permit() {
     let call: Call = |redlock, _| {
         async move { redlock.semaphore("full", 64).try_acquire().await.map(drop) }.boxed()
     };
-    assert!(store.rate(call, 30) > 0);
+    assert!(backend.throughput(call, 30) > 0);
     assert!(permits.iter().all(Guard::is_valid));
 }
 
 #[test]
 #[ignore = "slow"]
-fn long_waits_of_one_process_share_a_reading_of_the_holder() {
+fn long_waits_in_one_process_share_one_holder_inspection() {
     #[derive(Debug)]
     struct Metrics;
     impl Observer for Metrics {}
 
-    let store = SlowStore::new(1);
-    let fleet = &store.fleet;
+    let backend = SlowBackend::new(1);
+    let fleet = &backend.fleet;
     let observed = fleet
         .builder(Duration::ZERO)
         .observer(Metrics)
         .build()
         .unwrap();
-    let ended = Log::default();
+    let completed = Log::default();
     for _ in 0..3_000 {
-        let ended = ended.clone();
+        let completed = completed.clone();
         fleet.spawn(
             observed
                 .lock("held0")
                 .into_future()
-                .map(move |_| ended.add(())),
+                .map(move |_| completed.add(())),
         );
     }
     fleet.sim.advance(45 * SECOND);
-    assert_eq!(ended.len(), 0);
+    assert_eq!(completed.len(), 0);
     assert_eq!(fleet.nodes()[0].calls().inspect, 1);
-    assert!(store.holds_its_locks());
+    assert!(backend.still_holds_locks());
 }
 
 #[test]
-fn futures_that_are_not_polled_do_not_delay_the_body_of_their_loop() {
+fn unpolled_buffered_futures_do_not_delay_loop_body() {
     for (call, limit) in [(lock as Call, 2 * SECOND), (permit, 3 * SECOND)] {
-        for width in [16, 50, 500] {
+        for concurrency in [16, 50, 500] {
             let fleet = Fleet::new(1, MS);
             let redlock = fleet.process();
             let calls =
                 stream::iter(0..500).map(|number| call(redlock.clone(), format!("r{number}")));
-            let took = fleet.time(calls.buffer_unordered(width).for_each(|result| async {
-                result.unwrap();
-                let name = fleet.sim.random().next_u64().to_string();
-                lock(redlock.clone(), name).await.unwrap();
-            }));
-            println!("{width} at a time: {took:?}");
-            assert!(took < limit, "{width} at a time: {took:?}");
+            let elapsed = fleet.time(calls.buffer_unordered(concurrency).for_each(
+                |result| async {
+                    result.unwrap();
+                    let name = fleet.sim.random().next_u64().to_string();
+                    lock(redlock.clone(), name).await.unwrap();
+                },
+            ));
+            println!("concurrency {concurrency}: {elapsed:?}");
+            assert!(elapsed < limit, "concurrency {concurrency}: {elapsed:?}");
         }
     }
 }
 
 #[test]
-fn a_timeout_in_the_line_blames_no_node() {
-    let store = SlowStore::new(1);
-    let fleet = &store.fleet;
-    let redlock = &store.processes[0];
+fn admission_queue_timeout_does_not_blame_nodes() {
+    let backend = SlowBackend::new(1);
+    let fleet = &backend.fleet;
+    let redlock = &backend.processes[0];
     for number in 0..2_000 {
         fleet.spawn(
             redlock
@@ -165,25 +171,25 @@ fn a_timeout_in_the_line_blames_no_node() {
         rw_lock.write().map(Result::unwrap_err).boxed(),
     ];
     for call in calls {
-        let check = |error: Error| {
+        let assert_queue_timeout = |error: Error| {
             let expected = "within 1s: too many requests were queued in this process";
             assert!(error.to_string().ends_with(expected), "{error}");
         };
-        assert_eq!(fleet.time(call.map(check)), SECOND);
+        assert_eq!(fleet.time(call.map(assert_queue_timeout)), SECOND);
     }
 }
 
 #[test]
-fn distant_nodes_serve_many_calls_at_once() {
+fn high_latency_nodes_serve_calls_concurrently() {
     let fleet = Fleet::new(3, 300 * MS);
     let redlock = fleet.process();
     let call = async |number: u32| redlock.lock(number.to_string()).await.unwrap();
-    let took = fleet.time(join_all((0..200).map(call)).map(drop));
-    assert!(took < 10 * 600 * MS, "{took:?}");
+    let elapsed = fleet.time(join_all((0..200).map(call)).map(drop));
+    assert!(elapsed < 10 * 600 * MS, "{elapsed:?}");
 }
 
 #[test]
-fn a_distant_node_serves_many_calls_when_a_near_one_hangs() {
+fn high_latency_node_serves_calls_concurrently_when_fast_node_hangs() {
     let fleet = Fleet::new(3, MS);
     let links = fleet.cluster.links();
     links[2].extra_latency(200 * MS);
@@ -191,32 +197,35 @@ fn a_distant_node_serves_many_calls_when_a_near_one_hangs() {
     drop(fleet.acquire(redlock.lock("first")));
     fleet.nodes()[0].hang();
     let call = async |number: u32| redlock.lock(number.to_string()).await.unwrap();
-    let took = fleet.time(join_all((0..200).map(call)).map(drop));
-    assert!(took < 25 * 400 * MS, "{took:?}");
+    let elapsed = fleet.time(join_all((0..200).map(call)).map(drop));
+    assert!(elapsed < 25 * 400 * MS, "{elapsed:?}");
 }
 
 #[test]
-fn distant_nodes_serve_callers_that_have_time_for_one_round_trip() {
+fn high_latency_node_serves_callers_with_time_for_one_round_trip() {
     let fleet = Fleet::new(1, 150 * MS);
     let process = fleet
         .builder(Duration::ZERO)
         .timeout(500 * MS)
         .build()
         .unwrap();
-    let store = SlowStore {
+    let backend = SlowBackend {
         processes: vec![process],
         held: Vec::new(),
         fleet,
     };
-    let rate = store.rate(lock, 20);
-    assert!(rate >= 18, "{rate} of 20");
+    let throughput = backend.throughput(lock, 20);
+    assert!(
+        throughput >= 18,
+        "only {throughput} of 20 calls/s succeeded"
+    );
 }
 
 #[test]
-fn callers_with_a_short_timeout_are_served_beside_patient_ones() {
-    let store = SlowStore::new(1);
-    let fleet = &store.fleet;
-    let redlock = &store.processes[0];
+fn long_timeout_callers_do_not_starve_short_timeout_callers() {
+    let backend = SlowBackend::new(1);
+    let fleet = &backend.fleet;
+    let redlock = &backend.processes[0];
     for number in 0..100 {
         let lock = redlock.lock(number.to_string()).timeout(60 * SECOND);
         fleet.spawn(async move {
@@ -231,7 +240,7 @@ fn callers_with_a_short_timeout_are_served_beside_patient_ones() {
     }
 }
 
-/// Acquires something with this name, and drops it.
+/// Acquires the named lock or permit and immediately drops the guard.
 type Call = fn(Redlock, String) -> BoxFuture<'static, Result<(), Error>>;
 
 fn lock(redlock: Redlock, name: String) -> BoxFuture<'static, Result<(), Error>> {
@@ -246,13 +255,13 @@ fn read(redlock: Redlock, name: String) -> BoxFuture<'static, Result<(), Error>>
     async move { redlock.rw_lock(name).read().await.map(drop) }.boxed()
 }
 
-struct SlowStore {
+struct SlowBackend {
     processes: Vec<Redlock>,
     held: Vec<Guard>,
     fleet: Fleet,
 }
 
-impl SlowStore {
+impl SlowBackend {
     fn new(processes: usize) -> Self {
         let fleet = Fleet::new(1, MS / 10);
         fleet.cluster.service_time(4 * MS);
@@ -275,12 +284,13 @@ impl SlowStore {
         }
     }
 
-    fn holds_its_locks(&self) -> bool {
+    fn still_holds_locks(&self) -> bool {
         self.held.iter().all(Guard::is_valid)
     }
 
-    /// Makes this many calls a second, each for a new name. Returns how many a second succeed.
-    fn rate(&self, call: Call, load: u32) -> u32 {
+    /// Makes `load` calls per second, each with a new resource name, and returns the number of
+    /// successful calls per second.
+    fn throughput(&self, call: Call, load: u32) -> u32 {
         const SECONDS: u32 = 20;
         let sim = &self.fleet.sim;
         let successes = Log::default();

@@ -1,5 +1,7 @@
-//! A permit stays unused for more than a few seconds only while a live caller that came earlier
-//! needs it. Callers time out and are cancelled, and processes die. The TTL outlasts the run.
+//! Verifies in the simulator that abandoned waits don't leave permits idle.
+//!
+//! A permit may only go unused for more than a few seconds if an earlier, live caller needs it.
+//! Callers time out or are cancelled, and processes crash. The TTL is longer than the run.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,45 +16,46 @@ use redlock_testkit::{MemoryNode, SimClient, SimRuntime};
 
 use crate::harness::{Checks, Fleet, Kind, MS, Recorder, SECOND, Scenario, index, seed_count};
 
-/// A waiter that has died or given up leaves no permit unused for more than a few seconds.
+/// A waiter that crashes or gives up leaves permits idle for a few seconds at most.
 #[test]
-fn permits_do_not_idle_behind_waiters() {
+fn abandoned_waits_do_not_leave_permits_idle() {
     let scenario = Scenario {
         workload: run,
-        faults: DEATH_RATE,
+        faults: CRASH_RATE,
         checks: Checks::All,
     };
     scenario
         .run(seed_count(500, 5_000))
-        .expect_events(&EXPECTED_EVENTS);
+        .assert_saw_all(&EXPECTED_EVENTS);
 }
 
 const EXPECTED_EVENTS: [&str; 4] = ["served", "timed out", "cancelled", "died"];
 
-/// The gate of a dead process, a reservation for another, and a moment for each later caller.
-const LIMIT: Duration = Duration::from_secs(3);
+/// Allows for one crashed process's gate, another's reservation, and a short delay for each later
+/// caller.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(3);
 const FOREVER: Duration = Duration::from_secs(1000);
-/// The probability that a process dies in one step of the workload.
-const DEATH_RATE: f64 = 0.01;
+/// The probability that a process crashes in each workload step.
+const CRASH_RATE: f64 = 0.01;
 const READERS: usize = 32;
 
 #[derive(Default)]
 struct Callers {
-    /// The live callers that wait, by the order of their calls.
+    /// Live callers that are still waiting, in call order.
     waiting: BTreeMap<u64, Call>,
     calls: u64,
-    /// The permits that callers hold.
+    /// The permits currently held.
     held: BTreeSet<Resource>,
-    dead: BTreeSet<usize>,
+    crashed: BTreeSet<usize>,
 }
 
 struct Call {
     process: usize,
     wanted: usize,
-    /// The callers up to this number may go first. Processes take turns, so this includes those
-    /// that arrived while an earlier caller of this process was waiting.
+    /// Calls up to this number may be served first. The queue is fair between processes, so that
+    /// includes calls made while an earlier caller in this process was waiting.
     behind: u64,
-    /// Since when nothing has stood in the way of this caller.
+    /// When this caller was last blocked for a legitimate reason.
     due_since: Moment,
 }
 
@@ -63,12 +66,12 @@ struct Process {
     client: SimClient,
     sim: SimRuntime,
     recorder: Recorder,
-    /// [`READERS`] stands for a reader-writer lock.
+    /// The number of permits, or [`READERS`] for a reader-writer lock.
     permits: usize,
     callers: Arc<Mutex<Callers>>,
 }
 
-fn run(recorder: &Recorder, death_rate: f64) {
+fn run(recorder: &Recorder, crash_rate: f64) {
     let fleet = Fleet::on(recorder.sim(), 1 + recorder.seed() as usize % 3, MS);
     let sim = &fleet.sim;
     let random = sim.random();
@@ -97,8 +100,8 @@ fn run(recorder: &Recorder, death_rate: f64) {
     }
     for _ in 0..150 {
         let process = &processes[index(random, processes.len())];
-        if random.chance(death_rate) {
-            process.die();
+        if random.chance(crash_rate) {
+            process.crash();
         } else if random.chance(0.15) {
             let mut limits = [FOREVER; 2];
             let wanted = [1, permits][index(random, 2)];
@@ -109,20 +112,20 @@ fn run(recorder: &Recorder, death_rate: f64) {
         }
         sim.advance(random.between(MS, 200 * MS));
         let mut callers = callers.lock().unwrap();
-        if let Some(message) = callers.check(fleet.nodes(), permits, sim.now()) {
+        if let Some(message) = callers.find_violation(fleet.nodes(), permits, sim.now()) {
             recorder.fail(Kind::NoProgress, message);
         }
     }
 }
 
 impl Process {
-    /// Starts a task with a timeout, and a time after which it is cancelled.
+    /// Spawns a task that acquires `wanted` permits, unless it times out or is cancelled first.
     fn call(&self, wanted: usize, [timeout, cancel_after]: [Duration; 2], hold: Duration) {
         let process = self.clone();
         let task = async move {
             let number = process
                 .callers()
-                .began(process.number, wanted, process.sim.now());
+                .started(process.number, wanted, process.sim.now());
             process.sim.log(format_args!(
                 "process {}: call {number} for {wanted}",
                 process.number
@@ -136,7 +139,7 @@ impl Process {
                     Either::Right(_) => (Vec::new(), "cancelled"),
                 };
             process.sim.log(format_args!("call {number}: {event}"));
-            process.callers().ended(number);
+            process.callers().finished(number);
             process.recorder.saw(event);
             for guard in &guards {
                 process.recorder.acquired(process.number, guard);
@@ -163,11 +166,11 @@ impl Process {
         }
     }
 
-    fn die(&self) {
+    fn crash(&self) {
         self.sim.log(format_args!("process {} dies", self.number));
         self.client.freeze(FOREVER);
         let mut callers = self.callers();
-        callers.dead.insert(self.number);
+        callers.crashed.insert(self.number);
         callers
             .waiting
             .retain(|_, call| call.process != self.number);
@@ -180,7 +183,7 @@ impl Process {
 }
 
 impl Callers {
-    fn began(&mut self, process: usize, wanted: usize, now: Moment) -> u64 {
+    fn started(&mut self, process: usize, wanted: usize, now: Moment) -> u64 {
         self.calls += 1;
         let call = Call {
             process,
@@ -192,29 +195,34 @@ impl Callers {
         self.calls
     }
 
-    fn ended(&mut self, number: u64) {
-        let ended = self.waiting.remove(&number).unwrap();
+    fn finished(&mut self, number: u64) {
+        let finished = self.waiting.remove(&number).unwrap();
         for (_, later) in self.waiting.range_mut(number..) {
-            if later.process == ended.process {
+            if later.process == finished.process {
                 later.behind = self.calls;
             }
         }
     }
 
-    fn check(&mut self, nodes: &[MemoryNode], permits: usize, now: Moment) -> Option<String> {
-        // A permit that a node has granted to a dead process stays until it expires.
-        let of_the_dead = nodes.iter().flat_map(MemoryNode::keys).filter(|key| {
+    fn find_violation(
+        &mut self,
+        nodes: &[MemoryNode],
+        permits: usize,
+        now: Moment,
+    ) -> Option<String> {
+        // A permit granted to a crashed process is unavailable until it expires.
+        let orphaned = nodes.iter().flat_map(MemoryNode::keys).filter(|key| {
             let is_permit = matches!(
                 key.resource.as_part(),
                 Some((_, Part::Permit(_) | Part::Reader(_)))
             );
             is_permit
                 && self
-                    .dead
+                    .crashed
                     .contains(&key.token.owner().unwrap().parse().unwrap())
         });
         let mut taken = self.held.clone();
-        taken.extend(of_the_dead.map(|key| key.resource));
+        taken.extend(orphaned.map(|key| key.resource));
         let unused = permits - taken.len();
         let blocked = self.waiting.iter().filter(|(_, call)| call.wanted > unused);
         let first_blocked = blocked.map(|(number, _)| *number).next();
@@ -223,9 +231,8 @@ impl Callers {
                 call.due_since = now;
             }
             let waited = now.duration_since(call.due_since);
-            (waited > LIMIT).then(|| {
-                format!("call {number} has waited for {waited:?} beside {unused} unused permits")
-            })
+            (waited > MAX_IDLE_TIME)
+                .then(|| format!("call {number} waited {waited:?} despite {unused} unused permits"))
         })
     }
 }

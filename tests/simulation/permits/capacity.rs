@@ -1,4 +1,5 @@
-//! Semaphores and reader-writer locks, with all faults of the simulation.
+//! Verifies semaphore capacity and reader-writer lock exclusion under random network, node and
+//! client faults in the simulator.
 
 use std::{
     sync::{
@@ -22,78 +23,83 @@ use crate::harness::{
     seed_count,
 };
 
-/// There are never more holders than permits, and every client gets one in the end.
+/// There are never more holders than permits, and every client eventually acquires one.
 #[test]
-fn semaphores_have_no_surplus_holders() {
-    check(Shared::Semaphore, Length::Long, seed_count(30, 30));
+fn semaphore_never_exceeds_capacity() {
+    assert_invariants(Primitive::Semaphore, Length::Long, seed_count(30, 30));
 }
 
 #[test]
 #[ignore = "slow"]
-fn semaphores_have_no_surplus_holders_in_many_seeds() {
-    check(Shared::Semaphore, Length::Long, seed_count(7_000, 20_000));
+fn semaphore_never_exceeds_capacity_in_many_seeds() {
+    assert_invariants(
+        Primitive::Semaphore,
+        Length::Long,
+        seed_count(7_000, 20_000),
+    );
 }
 
 #[test]
-fn semaphores_have_no_surplus_holders_in_short_runs() {
-    check(Shared::Semaphore, Length::Short, seed_count(300, 80_000));
+fn semaphore_never_exceeds_capacity_in_short_runs() {
+    assert_invariants(Primitive::Semaphore, Length::Short, seed_count(300, 80_000));
 }
 
-/// A writer is always alone, and neither readers nor writers starve.
+/// A writer always has exclusive access, and neither readers nor writers starve.
 #[test]
-fn writers_are_alone() {
-    check(Shared::RwLock, Length::Long, seed_count(30, 30));
+fn write_lock_is_exclusive() {
+    assert_invariants(Primitive::RwLock, Length::Long, seed_count(30, 30));
 }
 
 #[test]
 #[ignore = "slow"]
-fn writers_are_alone_in_many_seeds() {
-    check(Shared::RwLock, Length::Long, seed_count(2_000, 20_000));
+fn write_lock_is_exclusive_in_many_seeds() {
+    assert_invariants(Primitive::RwLock, Length::Long, seed_count(2_000, 20_000));
 }
 
 #[test]
-fn writers_are_alone_in_short_runs() {
-    check(Shared::RwLock, Length::Short, seed_count(300, 80_000));
+fn write_lock_is_exclusive_in_short_runs() {
+    assert_invariants(Primitive::RwLock, Length::Short, seed_count(300, 80_000));
 }
 
 #[test]
-fn permits_work_on_nodes_that_cannot_notify() {
-    for shared in [Shared::Semaphore, Shared::RwLock] {
+fn permits_work_without_notifications() {
+    for primitive in [Primitive::Semaphore, Primitive::RwLock] {
         let scenario = Scenario {
-            workload: |recorder, votes| run(recorder, shared, Length::Long, votes),
+            workload: |recorder, votes| run(recorder, primitive, Length::Long, votes),
             faults: Votes::WithoutNotifications,
             checks: Checks::All,
         };
         scenario
             .run(seed_count(500, 5_000))
-            .expect_events(&EXPECTED_EVENTS);
+            .assert_saw_all(&EXPECTED_EVENTS);
     }
 }
 
 #[test]
 #[ignore = "slow"]
-fn votes_for_different_permits_cause_surplus_holders() {
+fn counting_votes_for_different_permits_exceeds_capacity() {
     let scenario = Scenario {
-        workload: |recorder, votes| run(recorder, Shared::Semaphore, Length::Long, votes),
+        workload: |recorder, votes| run(recorder, Primitive::Semaphore, Length::Long, votes),
         faults: Votes::ForAnyPermit,
         checks: Checks::Only(Kind::TooManyHolders),
     };
-    // Waiters read a permit before they try it, so only about one seed in 200 shows the bug.
-    scenario.expect_violation(2_000);
+    // Waiters read a permit before trying to acquire it, so only about one seed in 200 exposes the
+    // bug.
+    scenario.assert_finds_violation(2_000);
 }
 
-fn check(shared: Shared, length: Length, seeds: u64) {
+fn assert_invariants(primitive: Primitive, length: Length, seeds: u64) {
     let scenario = Scenario {
-        workload: |recorder, votes| run(recorder, shared, length, votes),
+        workload: |recorder, votes| run(recorder, primitive, length, votes),
         faults: Votes::ForOnePermit,
         checks: Checks::All,
     };
-    scenario.run(seeds).expect_events(&EXPECTED_EVENTS);
+    scenario.run(seeds).assert_saw_all(&EXPECTED_EVENTS);
 }
 
-/// What the clients of a run share.
+/// The primitive that the clients contend for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shared {
+pub(crate) enum Primitive {
     Semaphore,
     RwLock,
 }
@@ -101,21 +107,21 @@ pub(crate) enum Shared {
 /// The size of a run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Length {
-    /// Up to 20 tasks, and two rounds.
+    /// Up to 20 tasks and two rounds.
     Long,
-    /// One task more than permits, and one round, so that there can be many seeds.
+    /// Three to six tasks and a single round. Cheap enough to run many seeds.
     Short,
 }
 
-fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
+fn run(recorder: &Recorder, primitive: Primitive, length: Length, votes: Votes) {
     let sim = recorder.sim().clone();
     let random = sim.random();
     let permits = 1 + index(random, 5);
     let is_long = length == Length::Long;
-    let tasks = match shared {
+    let tasks = match primitive {
         _ if is_long => 3 + index(random, 18),
-        Shared::Semaphore => 3.max(permits + 1),
-        Shared::RwLock => 3,
+        Primitive::Semaphore => 3.max(permits + 1),
+        Primitive::RwLock => 3,
     };
     let rounds = if is_long { 2 } else { 1 };
     // Some tasks share a process.
@@ -130,7 +136,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
         ..settings
     };
     sim.log(format_args!(
-        "{tasks} tasks share a {shared:?} with {permits} permits: {settings:?}"
+        "{tasks} tasks share a {primitive:?} with {permits} permits: {settings:?}"
     ));
     sim.step_time(settings.step_time);
     sim.stalls(settings.stalls, settings.ttl / 4);
@@ -142,22 +148,22 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
     let clients: Vec<(SimClient, Vec<SimLink>)> = (0..processes)
         .map(|_| (sim.client(), cluster.links()))
         .collect();
-    let faults_are_over = Arc::<AtomicBool>::default();
-    schedule(&sim, &settings, &cluster, &clients, &faults_are_over);
+    let faults_healed = Arc::<AtomicBool>::default();
+    schedule(&sim, &settings, &cluster, &clients, &faults_healed);
     let redlocks: Vec<Redlock> = clients
         .iter()
         .map(|(client, links)| {
             client.set_clock_rate(clock_rate(random, settings.clock_error));
-            let given = |link: SimLink| Intercepted {
+            let intercept = |link: SimLink| Intercepted {
                 link,
                 interceptor: PermitVoting::new(votes, permits),
             };
             settings
                 .redlock(client)
-                .nodes(links.iter().cloned().map(given))
+                .nodes(links.iter().cloned().map(intercept))
                 .random(Arc::new(SimRandom::new(random.next_u64())))
                 .build()
-                .expect("the settings are valid")
+                .expect("valid settings")
         })
         .collect();
     let tasks: Vec<Task> = (0..tasks)
@@ -167,7 +173,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
             number,
             redlock: redlocks[number % processes].clone(),
             recorder: recorder.clone(),
-            shared,
+            primitive,
             permits,
             ttl: settings.ttl,
         })
@@ -175,7 +181,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
     let horizon = sim.now().saturating_add(settings.horizon);
     sim.block_on(async {
         let alarm = recorder.alarm();
-        let to_end = async {
+        let run_to_end = async {
             for_each(
                 &tasks,
                 |task| async move { task.work(rounds, horizon).await },
@@ -184,7 +190,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
             if votes == Votes::ForAnyPermit {
                 return;
             }
-            faults_are_over.store(true, Ordering::Relaxed);
+            faults_healed.store(true, Ordering::Relaxed);
             sim.stalls(0.0, Duration::ZERO);
             sim.step_time(Duration::ZERO);
             cluster.heal();
@@ -209,7 +215,7 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
             let is_gate =
                 |name: &Resource| matches!(name.as_part(), Some((_, Part::Gate | Part::RwGate)));
             if settings.cleanup_is_complete() && keys().any(|key| !is_gate(&key.resource)) {
-                recorder.fail(Kind::Leftover, "the key of a permit is left");
+                recorder.fail(Kind::Leftover, "a permit key was left behind");
             }
             if !settings.cleanup_is_complete_with(settings.ttl.min(GATE_TTL)) {
                 // Wait for the remaining keys to expire.
@@ -218,29 +224,31 @@ fn run(recorder: &Recorder, shared: Shared, length: Length, votes: Votes) {
             }
             let left = keys().count();
             if left > 0 {
-                recorder.fail(Kind::Leftover, format!("{left} keys are left"));
+                recorder.fail(Kind::Leftover, format!("{left} keys were left behind"));
             }
         };
-        select(Box::pin(to_end), alarm).await;
+        select(Box::pin(run_to_end), alarm).await;
     });
 }
 
-/// Runs `work` for all tasks at the same time.
+/// Runs `work` concurrently for every task.
 async fn for_each<F>(tasks: &[Task], work: impl Fn(Task) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let ends = tasks.iter().map(|task| {
-        let (end, ended) = oneshot::channel::<()>();
+    let completions = tasks.iter().map(|task| {
+        let (done_tx, done_rx) = oneshot::channel::<()>();
         let work = work(task.clone());
         let work = async move {
             work.await;
-            drop(end);
+            drop(done_tx);
         };
-        task.client.spawn(work).expect("the simulation runs");
-        ended
+        task.client
+            .spawn(work)
+            .expect("the simulation should be running");
+        done_rx
     });
-    join_all(ends.collect::<Vec<_>>()).await;
+    join_all(completions.collect::<Vec<_>>()).await;
 }
 
 #[derive(Clone)]
@@ -250,7 +258,7 @@ struct Task {
     number: usize,
     redlock: Redlock,
     recorder: Recorder,
-    shared: Shared,
+    primitive: Primitive,
     permits: usize,
     ttl: Duration,
 }
@@ -260,8 +268,8 @@ impl Task {
         self.sim.random()
     }
 
-    fn up_to(&self, longest: Duration) -> Duration {
-        self.random().between(Duration::ZERO, longest)
+    fn up_to(&self, max: Duration) -> Duration {
+        self.random().between(Duration::ZERO, max)
     }
 
     async fn work(&self, rounds: u32, horizon: Moment) {
@@ -276,9 +284,9 @@ impl Task {
 
     async fn round(&self) {
         let timeout = self.up_to(self.ttl * 2);
-        let is_alone = self.random().chance(0.2);
-        let tries = self.random().chance(0.3);
-        let acquire = self.acquire(|lock| lock.timeout(timeout), is_alone, tries);
+        let is_exclusive = self.random().chance(0.2);
+        let is_try = self.random().chance(0.3);
+        let acquire = self.acquire(|lock| lock.timeout(timeout), is_exclusive, is_try);
         let cancel_after = if self.random().chance(0.2) {
             self.up_to(self.ttl)
         } else {
@@ -290,7 +298,7 @@ impl Task {
         };
         match acquired {
             Ok(guards) if guards.is_empty() => self.recorder.saw("none free"),
-            Ok(guards) => self.hold(guards, is_alone).await,
+            Ok(guards) => self.hold(guards, is_exclusive).await,
             Err(error) => self.recorder.saw(match error {
                 Error::Contended(_) => "contended",
                 Error::TimedOut { .. } => "timed out",
@@ -299,7 +307,7 @@ impl Task {
                 other => {
                     self.recorder.fail(
                         Kind::UnexpectedError,
-                        format!("the error of task {} was {other}", self.number),
+                        format!("task {} got an unexpected error: {other}", self.number),
                     );
                     "other"
                 }
@@ -307,30 +315,30 @@ impl Task {
         }
     }
 
-    /// Acquires one permit, or all of them.
+    /// Acquires all permits if `is_exclusive` is set, and one otherwise.
     async fn acquire(
         &self,
         settings: impl Fn(Lock) -> Lock,
-        is_alone: bool,
-        tries: bool,
+        is_exclusive: bool,
+        is_try: bool,
     ) -> Result<Vec<Guard>, Error> {
         let one = |guard| vec![guard];
         let maybe = |guard: Option<Guard>| guard.into_iter().collect();
-        match self.shared {
-            Shared::Semaphore => {
+        match self.primitive {
+            Primitive::Semaphore => {
                 let semaphore = self
                     .redlock
                     .semaphore("s", self.permits)
                     .configure_lock(settings);
-                match (is_alone, tries) {
+                match (is_exclusive, is_try) {
                     (true, _) => semaphore.acquire_many(self.permits).await,
                     (false, true) => semaphore.try_acquire().await.map(maybe),
                     (false, false) => semaphore.acquire().await.map(one),
                 }
             }
-            Shared::RwLock => {
+            Primitive::RwLock => {
                 let lock = self.redlock.rw_lock("s").configure_lock(settings);
-                match (is_alone, tries) {
+                match (is_exclusive, is_try) {
                     (true, true) => lock.try_write().await.map(maybe),
                     (true, false) => lock.write().await.map(one),
                     (false, true) => lock.try_read().await.map(maybe),
@@ -340,24 +348,24 @@ impl Task {
         }
     }
 
-    fn record(&self, guards: &[Guard], is_alone: bool) {
-        let access = match self.shared {
-            Shared::Semaphore => Access::Permit(self.permits),
-            Shared::RwLock if is_alone => Access::Write,
-            Shared::RwLock => Access::Read,
+    fn record(&self, guards: &[Guard], is_exclusive: bool) {
+        let access = match self.primitive {
+            Primitive::Semaphore => Access::Permit(self.permits),
+            Primitive::RwLock if is_exclusive => Access::Write,
+            Primitive::RwLock => Access::Read,
         };
         for guard in guards {
             self.recorder.acquired_as(self.number, guard, "s", access);
         }
     }
 
-    async fn hold(&self, guards: Vec<Guard>, is_alone: bool) {
-        self.recorder.saw(if is_alone {
+    async fn hold(&self, guards: Vec<Guard>, is_exclusive: bool) {
+        self.recorder.saw(if is_exclusive {
             "all acquired"
         } else {
             "one acquired"
         });
-        self.record(&guards, is_alone);
+        self.record(&guards, is_exclusive);
         self.client.sleep(self.up_to(self.ttl)).await;
         for guard in guards {
             match self.random().below(4) {
@@ -384,19 +392,19 @@ impl Task {
         }
     }
 
-    /// After the faults have ended, every task must be able to acquire one permit, and then all
-    /// permits.
+    /// Verifies that once the faults are healed, every task can acquire a permit and task 0 can
+    /// then acquire all of them.
     async fn last_round(&self) {
-        // Without renewal, a task that waits for all permits would lose the first ones.
-        let patient = |lock: Lock| {
+        // Without renewal, a task collecting all permits would lose the ones it acquired first.
+        let keep_retrying = |lock: Lock| {
             lock.retry(Retry::default().unlimited())
                 .renewal(Renewal::default())
-                .timeout(ENOUGH_FOR_ALL)
+                .timeout(LIVENESS_TIMEOUT)
         };
-        for is_alone in [false, self.number == 0] {
-            match self.acquire(patient, is_alone, false).await {
+        for is_exclusive in [false, self.number == 0] {
+            match self.acquire(keep_retrying, is_exclusive, false).await {
                 Ok(guards) => {
-                    self.record(&guards, is_alone);
+                    self.record(&guards, is_exclusive);
                     self.client.sleep(self.ttl / 10).await;
                     drop(guards);
                 }
@@ -412,8 +420,8 @@ impl Task {
     }
 }
 
-/// Enough for all tasks to hold a permit one after the other.
-const ENOUGH_FOR_ALL: Duration = Duration::from_secs(3600);
+/// Long enough for every task to hold a permit in turn.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Events that must occur at least once in a thousand seeds.
 const EXPECTED_EVENTS: [&str; 10] = [
@@ -429,5 +437,5 @@ const EXPECTED_EVENTS: [&str; 10] = [
     "unavailable",
 ];
 
-/// The clean-up of a gate ends earlier than that of a permit, because its keys do.
+/// Gate keys expire sooner than permit keys, so their cleanup also stops sooner.
 const GATE_TTL: Duration = Duration::from_millis(1500);

@@ -1,4 +1,5 @@
-//! Situations in which the gate of a semaphore or a reader-writer lock could leave permits unused.
+//! Verifies in the simulator that the gate, where semaphore and reader-writer lock waiters queue,
+//! doesn't leave permits idle.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ const WRITE: Call = |redlock| {
 };
 
 #[test]
-fn a_waiter_that_dies_delays_others_by_two_seconds_at_most() {
+fn crashed_waiter_delays_others_by_at_most_two_seconds() {
     for (holder, waiter) in [(EIGHT, ONE), (READ, WRITE), (WRITE, READ)] {
         for waited in [20 * MS, 5 * SECOND] {
             let fleet = Fleet::new(3, MS);
@@ -37,23 +38,23 @@ fn a_waiter_that_dies_delays_others_by_two_seconds_at_most() {
             let redlock = builder().build().unwrap();
             let guards = fleet.sim.block_on(holder(&redlock)).unwrap();
             let client = fleet.sim.client();
-            let dying = builder().runtime(client.to_runtime()).build().unwrap();
-            client.spawn(waiter(&dying).map(drop)).unwrap();
+            let crashing = builder().runtime(client.to_runtime()).build().unwrap();
+            client.spawn(waiter(&crashing).map(drop)).unwrap();
             fleet.sim.advance(waited);
             client.freeze(3600 * SECOND);
             drop(guards);
-            let took = fleet.time(waiter(&redlock).map(|guards| drop(guards.unwrap())));
-            assert!(took < 2 * SECOND, "{took:?}");
+            let elapsed = fleet.time(waiter(&redlock).map(|guards| drop(guards.unwrap())));
+            assert!(elapsed < 2 * SECOND, "{elapsed:?}");
         }
     }
 }
 
 #[test]
-fn callers_that_time_out_one_after_another_do_not_keep_the_gate() {
+fn successive_timeouts_do_not_monopolize_gate() {
     for (small, large) in [(READ, WRITE), (ONE, EIGHT)] {
         let fleet = Fleet::new(3, MS);
         let _held = fleet.sim.block_on(small(&fleet.process())).unwrap();
-        let impatient = fleet
+        let with_timeout = fleet
             .builder(Duration::ZERO)
             .timeout(SECOND)
             .build()
@@ -61,21 +62,21 @@ fn callers_that_time_out_one_after_another_do_not_keep_the_gate() {
         let sim = fleet.sim.clone();
         fleet.spawn(async move {
             loop {
-                sim.spawn(large(&impatient).map(drop)).unwrap();
+                sim.spawn(large(&with_timeout).map(drop)).unwrap();
                 sim.sleep(500 * MS).await;
             }
         });
         let redlock = fleet.process();
         for _ in 0..5 {
             fleet.sim.advance(100 * MS);
-            let took = fleet.time(small(&redlock).map(|guards| drop(guards.unwrap())));
-            assert!(took < 1300 * MS, "{took:?}");
+            let elapsed = fleet.time(small(&redlock).map(|guards| drop(guards.unwrap())));
+            assert!(elapsed < 1300 * MS, "{elapsed:?}");
         }
     }
 }
 
 #[test]
-fn a_caller_behind_one_that_gives_up_goes_before_a_later_process() {
+fn caller_behind_cancelled_waiter_precedes_later_process() {
     for (small, large) in [(READ, WRITE), (ONE, EIGHT)] {
         let fleet = Fleet::new(3, MS);
         let _held = fleet.sim.block_on(small(&fleet.process())).unwrap();
@@ -87,8 +88,8 @@ fn a_caller_behind_one_that_gives_up_goes_before_a_later_process() {
         fleet.spawn(large(&fleet.process()).map(drop));
         fleet.poll_for(50 * MS, &mut second);
         drop(first);
-        let took = fleet.time(second.map(|guards| drop(guards.unwrap())));
-        assert!(took < 50 * MS, "{took:?}");
+        let elapsed = fleet.time(second.map(|guards| drop(guards.unwrap())));
+        assert!(elapsed < 50 * MS, "{elapsed:?}");
     }
 }
 
@@ -105,9 +106,9 @@ fn four_clients_keep_64_permits_in_use() {
             let waits = waits.clone();
             fleet.spawn(async move {
                 loop {
-                    let called = sim.now();
+                    let start = sim.now();
                     let _permit = semaphore.acquire().await.unwrap();
-                    waits.add(sim.now().duration_since(called));
+                    waits.add(sim.now().duration_since(start));
                     sim.sleep(100 * MS).await;
                 }
             });
@@ -115,16 +116,16 @@ fn four_clients_keep_64_permits_in_use() {
     }
     fleet.sim.advance(3 * SECOND);
     let waits = waits.take();
-    let longest = *waits.iter().max().unwrap();
+    let max_wait = *waits.iter().max().unwrap();
     assert!(
-        waits.len() >= 3 * 600 && longest < 500 * MS,
-        "{} permits, {longest:?}",
+        waits.len() >= 3 * 600 && max_wait < 500 * MS,
+        "{} permits acquired, longest wait {max_wait:?}",
         waits.len()
     );
 }
 
 #[test]
-fn a_thousand_tasks_share_64_permits_within_a_second() {
+fn many_tasks_share_permits_promptly() {
     for has_labels in [false, true] {
         let fleet = Fleet::new(3, MS);
         let redlock = fleet.process();
@@ -149,7 +150,7 @@ fn a_thousand_tasks_share_64_permits_within_a_second() {
 }
 
 #[test]
-fn the_earlier_of_two_tasks_gets_the_only_free_permit() {
+fn last_free_permit_is_granted_in_fifo_order() {
     let scenario = scripted(|recorder| {
         let seed = recorder.seed();
         let fleet = Fleet::on(recorder.sim(), 3, MS);
@@ -161,7 +162,7 @@ fn the_earlier_of_two_tasks_gets_the_only_free_permit() {
         let redlock = fleet.process();
         let order = Log::default();
         for task in 0..2 {
-            // In every other run, the tasks cannot use each other's guards.
+            // Odd seeds use different labels, so the tasks can't use each other's guards.
             let label = (task * (seed % 2)).to_string();
             let semaphore = redlock
                 .semaphore("s", 2)
@@ -181,8 +182,8 @@ fn the_earlier_of_two_tasks_gets_the_only_free_permit() {
 
 #[test]
 #[ignore = "slow"]
-fn processes_do_not_stay_lined_up_while_most_permits_are_free() {
-    for (latency, processes, every) in [(60 * MS, 12, SECOND), (5 * MS, 24, 200 * MS)] {
+fn gate_convoy_clears_when_most_permits_are_free() {
+    for (latency, processes, interval) in [(60 * MS, 12, SECOND), (5 * MS, 24, 200 * MS)] {
         let fleet = Fleet::new(3, latency);
         let all = fleet.sim.block_on(EIGHT(&fleet.process())).unwrap();
         let waits = Log::default();
@@ -196,13 +197,13 @@ fn processes_do_not_stay_lined_up_while_most_permits_are_free() {
             let waits = waits.clone();
             fleet.spawn(async move {
                 loop {
-                    let called = sim.now();
+                    let start = sim.now();
                     drop(ONE(&redlock).await);
-                    waits.add(sim.now().duration_since(called));
-                    sim.sleep(every).await;
+                    waits.add(sim.now().duration_since(start));
+                    sim.sleep(interval).await;
                 }
             });
-            fleet.sim.advance(every / processes);
+            fleet.sim.advance(interval / processes);
         }
         drop(all);
         fleet.sim.advance(10 * SECOND);
@@ -213,13 +214,13 @@ fn processes_do_not_stay_lined_up_while_most_permits_are_free() {
         let median = waits[waits.len() / 2];
         assert!(
             median < latency * 9,
-            "{median:?} with a latency of {latency:?}"
+            "median wait of {median:?} at {latency:?} latency"
         );
     }
 }
 
 #[test]
-fn a_future_that_was_not_polled_returns_no_expired_permit() {
+fn unpolled_future_does_not_return_expired_permits() {
     let fleet = Fleet::new(3, MS);
     let held = fleet.sim.block_on(EIGHT(&fleet.process())).unwrap();
     let redlock = fleet.process();
@@ -234,7 +235,7 @@ fn a_future_that_was_not_polled_returns_no_expired_permit() {
 }
 
 #[test]
-fn short_outages_do_not_add_up() {
+fn waiter_survives_repeated_short_partitions() {
     let fleet = Fleet::new(3, MS);
     let _held = fleet.sim.block_on(EIGHT(&fleet.process())).unwrap();
     let links = fleet.cluster.links();
@@ -248,25 +249,29 @@ fn short_outages_do_not_add_up() {
 }
 
 #[test]
-fn each_caller_gives_up_by_its_own_retry_policy() {
+fn each_caller_follows_its_own_retry_policy() {
     let fleet = Fleet::new(3, MS);
     fleet.nodes().iter().for_each(|node| node.crash());
     let redlock = fleet.process();
-    let with = |retry| {
+    let with_retry = |retry| {
         redlock
             .semaphore("s", 8)
             .configure_lock(|lock| lock.retry(retry))
     };
-    let hasty = with(Retry::fixed(10 * MS).unlimited());
-    fleet.spawn(async move { drop(hasty.acquire().await) });
+    let fast_retry = with_retry(Retry::fixed(10 * MS).unlimited());
+    fleet.spawn(async move { drop(fast_retry.acquire().await) });
     fleet.sim.advance(MS);
-    let patient = with(Retry::fixed(SECOND).jitter(0.0).unwrap());
-    let took = fleet.time(patient.acquire().map(|result| drop(result.unwrap_err())));
-    assert_eq!(took.as_secs(), 9, "ten attempts");
+    let slow_retry = with_retry(Retry::fixed(SECOND).jitter(0.0).unwrap());
+    let elapsed = fleet.time(slow_retry.acquire().map(|result| drop(result.unwrap_err())));
+    assert_eq!(
+        elapsed.as_secs(),
+        9,
+        "expected ten attempts, one second apart"
+    );
 }
 
 #[test]
-fn the_short_ttl_of_the_gate_leaves_distant_nodes_their_time() {
+fn short_gate_ttl_tolerates_high_latency() {
     let fleet = Fleet::new(3, 220 * MS);
     let redlock = fleet
         .builder(Duration::ZERO)
@@ -277,7 +282,7 @@ fn the_short_ttl_of_the_gate_leaves_distant_nodes_their_time() {
 }
 
 #[test]
-fn errors_have_the_name_that_the_user_gave() {
+fn errors_use_caller_supplied_resource_name() {
     for (call, name) in [(EIGHT, "s"), (WRITE, "r")] {
         let fleet = Fleet::new(3, MS);
         let redlock = fleet
@@ -305,13 +310,13 @@ fn errors_have_the_name_that_the_user_gave() {
 }
 
 #[test]
-fn marking_a_job_as_done_again_returns_at_once() {
+fn marking_job_done_again_returns_immediately() {
     let fleet = Fleet::new(3, MS);
     let job = fleet.process().once("report", 1, 60 * SECOND);
     let (_guard, mark) = fleet.sim.block_on(job.acquire()).unwrap().unwrap();
     for _ in 0..2 {
-        let took = fleet.time(mark.set().map(Result::unwrap));
-        assert!(took < 5 * MS, "{took:?}");
+        let elapsed = fleet.time(mark.set().map(Result::unwrap));
+        assert!(elapsed < 5 * MS, "{elapsed:?}");
     }
 }
 

@@ -1,7 +1,8 @@
-//! A distant writer lets its lock expire while a nearby reader waits.
+//! Verifies in the simulator that a high-latency writer's guard expires before a low-latency reader
+//! acquires the lock.
 //!
-//! The writer's keys begin to expire long before it receives the replies. If it counted its
-//! validity from a reply, its guard would still be valid when the reader enters.
+//! The TTL on the writer's keys starts running long before the replies arrive. If the writer
+//! measured its validity from a reply, its guard would still be valid when the reader got the lock.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use redlock_testkit::SimRandom;
 use crate::harness::{Access, Checks, Fleet, MS, Recorder, SECOND, Scenario, index, seed_count};
 
 #[test]
-fn a_distant_writer_expires_before_a_reader_enters() {
+fn high_latency_writer_expires_before_reader_acquires() {
     let scenario = Scenario {
         workload: run,
         faults: slow_replies,
@@ -20,23 +21,23 @@ fn a_distant_writer_expires_before_a_reader_enters() {
     scenario.run(seed_count(20, 500));
 }
 
-/// A delay far above the drift allowance, which would otherwise hide the error.
+/// Returns a latency well above the drift allowance, which would otherwise mask the bug.
 fn slow_replies(random: &SimRandom) -> Duration {
     random.between(80 * MS, 200 * MS)
 }
 
-fn run(recorder: &Recorder, distance: fn(&SimRandom) -> Duration) {
+fn run(recorder: &Recorder, extra_latency: fn(&SimRandom) -> Duration) {
     let sim = recorder.sim();
     let fleet = Fleet::on(sim, 1 + index(sim.random(), 5), MS);
-    let distant = fleet
-        .builder(distance(sim.random()))
+    let high_latency = fleet
+        .builder(extra_latency(sim.random()))
         .ttl(3 * SECOND)
         .node_timeout(500 * MS)
         .renewal(Renewal::off())
         .build()
         .unwrap();
     sim.block_on(async {
-        let writer = distant.rw_lock("r").write().await.unwrap();
+        let writer = high_latency.rw_lock("r").write().await.unwrap();
         assert!(writer.is_valid());
         recorder.acquired_as(0, &writer, "r", Access::Write);
         let reader = fleet.process().rw_lock("r").read().await.unwrap();

@@ -1,4 +1,4 @@
-//! Semaphores and reader-writer locks.
+//! Verifies the safety and liveness of semaphores and reader-writer locks in the simulator.
 
 mod abandoned_waits;
 mod capacity;

@@ -1,4 +1,4 @@
-//! Waiters for permits on nodes that cannot notify.
+//! Verifies how waiters poll for permits on simulated nodes without notifications.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use redlock_testkit::SimLink;
 use crate::harness::{Fleet, Intercepted, Interceptor, Log, MS, SECOND, WithoutNotifications};
 
 #[test]
-fn a_waiter_reads_all_permits_with_one_request_also_after_a_stall() {
+fn waiter_polls_all_permits_in_one_request_even_after_stall() {
     for is_reader in [true, false] {
         let fleet = Fleet::new(1, MS);
         let holder = fleet.process();
@@ -17,20 +17,20 @@ fn a_waiter_reads_all_permits_with_one_request_also_after_a_stall() {
         let permits = holder.semaphore("s", 64);
         let _permits = fleet.sim.block_on(permits.acquire_many(64)).unwrap();
 
-        let (waiter, reads) = counting(&fleet);
+        let (waiter, reads) = process_with_read_log(&fleet);
         fleet.spawn(async move {
             let result = if is_reader {
                 waiter.rw_lock("r").read().await
             } else {
                 waiter.semaphore("s", 64).acquire().await
             };
-            panic!("the wait has ended: {result:?}");
+            panic!("the waiter should still be pending, got {result:?}");
         });
         for _ in 0..2 {
             fleet.sim.advance(5 * SECOND);
             reads.take();
             fleet.sim.advance(10 * SECOND);
-            // Each pause takes half a second to a second.
+            // The retry delay is between half a second and a second.
             assert!((9..=21).contains(&reads.len()), "{} reads", reads.len());
             fleet.nodes()[0].hang();
             fleet.sim.advance(3 * SECOND);
@@ -56,7 +56,7 @@ fn idle_waiter_backs_off_while_holders_renew_their_permits() {
             fleet.sim.advance(300 * MS);
             fleet.sim.block_on(acquire(fleet.process())).unwrap()
         });
-        let (redlock, reads) = counting(&fleet);
+        let (redlock, reads) = process_with_read_log(&fleet);
         let mut waiter = Box::pin(acquire(redlock));
         fleet.poll_for(5 * SECOND, &mut waiter);
         reads.take();
@@ -69,8 +69,8 @@ fn idle_waiter_backs_off_while_holders_renew_their_permits() {
 }
 
 #[test]
-fn any_released_permit_is_taken_within_one_pause() {
-    let mut times = Vec::new();
+fn released_permit_is_acquired_within_one_retry_delay() {
+    let mut idle_times = Vec::new();
     for seed in 0..40 {
         let fleet = Fleet::with_seed(seed, 3, MS);
         let held = fleet.process().semaphore("s", 8);
@@ -79,38 +79,38 @@ fn any_released_permit_is_taken_within_one_pause() {
         let mut waiter = semaphore.acquire().boxed();
         fleet.poll_for(fleet.sim.random().between(MS, 5 * SECOND), &mut waiter);
         drop(permits.remove(seed as usize % 8));
-        times.push(fleet.time(waiter.map(|permit| drop(permit.unwrap()))));
+        idle_times.push(fleet.time(waiter.map(|permit| drop(permit.unwrap()))));
     }
-    let longest = *times.iter().max().unwrap();
-    let mean = times.iter().sum::<Duration>() / 40;
-    println!("a permit was unused for {mean:?} on average, and at most for {longest:?}");
-    assert!(longest < SECOND + 20 * MS);
+    let max = *idle_times.iter().max().unwrap();
+    let mean = idle_times.iter().sum::<Duration>() / 40;
+    println!("permit idle time: mean {mean:?}, max {max:?}");
+    assert!(max < SECOND + 20 * MS);
 }
 
 #[test]
-fn a_permit_that_expires_or_that_this_process_releases_is_taken_at_once() {
-    for (seed, is_own) in (0..8).zip([true, false].into_iter().cycle()) {
+fn expired_or_locally_released_permit_is_acquired_immediately() {
+    for (seed, is_local) in (0..8).zip([true, false].into_iter().cycle()) {
         let fleet = Fleet::with_seed(seed, 3, MS);
         let other = fleet.process().semaphore("s", 8);
         let _held = fleet.sim.block_on(other.acquire_many(7)).unwrap();
         let semaphore = fleet.polling().build().unwrap().semaphore("s", 8);
         let expiring = other.configure_lock(|lock| lock.ttl(5 * SECOND).renewal(Renewal::off()));
-        let holder = if is_own { &semaphore } else { &expiring };
+        let holder = if is_local { &semaphore } else { &expiring };
         let last = fleet.sim.block_on(holder.acquire()).unwrap();
         let mut waiter = semaphore.acquire().boxed();
         fleet.poll_for(4_900 * MS, &mut waiter);
-        if is_own {
+        if is_local {
             drop(last);
         } else {
             drop(last.into_lease());
         }
-        let took = fleet.time(waiter.map(|permit| drop(permit.unwrap())));
-        assert!(took < 120 * MS, "seed {seed}: {took:?}");
+        let elapsed = fleet.time(waiter.map(|permit| drop(permit.unwrap())));
+        assert!(elapsed < 120 * MS, "seed {seed}: {elapsed:?}");
     }
 }
 
 #[test]
-fn a_timeout_names_a_holder() {
+fn timeout_error_names_holder() {
     let fleet = Fleet::new(3, MS);
     let holder = fleet.polling().owner("web-3").build().unwrap();
     let _writer = fleet.sim.block_on(holder.rw_lock("r").write()).unwrap();
@@ -119,8 +119,8 @@ fn a_timeout_names_a_holder() {
     assert!(error.to_string().contains("web-3"), "{error}");
 }
 
-/// A process without notifications, and a log of its reads.
-fn counting(fleet: &Fleet) -> (Redlock, Log<()>) {
+/// Returns a process without notifications, and a log that counts its reads.
+fn process_with_read_log(fleet: &Fleet) -> (Redlock, Log<()>) {
     let reads = Log::default();
     let links = fleet.cluster.links().into_iter().map(|link| Intercepted {
         link,

@@ -1,10 +1,11 @@
-//! The waiters of a semaphore live through many stalls.
+//! Verifies that semaphore waiters don't mistake a simulated node's repeated stalls for one long
+//! outage.
 
 use crate::harness::{Fleet, Log, MS, SECOND};
 
 #[test]
 #[ignore = "slow"]
-fn separate_outages_do_not_add_up() {
+fn waiters_survive_repeated_stalls() {
     for (processes, stall) in [(1, SECOND), (3, SECOND), (1, 3 * SECOND), (3, 4 * SECOND)] {
         let fleet = Fleet::new(1, MS);
         let semaphores: Vec<_> = (0..processes)

@@ -1,5 +1,5 @@
-//! 8 processes with 8 tasks each share 5 permits. The permits must be in use, and each process must
-//! get its turn.
+//! Verifies in the simulator that a contended semaphore stays highly utilized and starves no
+//! process. Eight processes with eight tasks each share five permits.
 
 use std::{
     sync::{Arc, Mutex},
@@ -13,14 +13,14 @@ use crate::harness::ShutDownOnDrop;
 
 #[test]
 #[ignore = "slow"]
-fn permits_are_in_use_while_all_nodes_work() {
-    check(|_, _| {});
+fn utilization_stays_high_with_healthy_nodes() {
+    assert_utilized_and_fair(|_, _| {});
 }
 
 #[test]
 #[ignore = "slow"]
-fn permits_are_in_use_while_nodes_hang_and_crash() {
-    check(|sim, cluster| {
+fn utilization_stays_high_while_nodes_hang_and_crash() {
+    assert_utilized_and_fair(|sim, cluster| {
         for round in 0..60 {
             let start = sim.now().saturating_add(500 * MS * round);
             let node = |offset: usize| cluster.nodes()[(round as usize + offset) % 5].clone();
@@ -40,18 +40,18 @@ fn permits_are_in_use_while_nodes_hang_and_crash() {
     });
 }
 
-fn check(faults: fn(&SimRuntime, &SimCluster)) {
+fn assert_utilized_and_fair(faults: fn(&SimRuntime, &SimCluster)) {
     for (seed, hold) in [(0, 100 * MS), (1, 300 * MS)] {
         let Usage {
             all_in_use,
-            longest_wait,
+            max_wait,
             ..
         } = run(seed, hold, faults);
-        let share = all_in_use.div_duration_f64(DURATION) * 100.0;
+        let percent = all_in_use.div_duration_f64(DURATION) * 100.0;
         println!(
-            "seed {seed}, holds of {hold:?}: all in use {share:.1} % of the time, longest wait {longest_wait:.1?}"
+            "seed {seed}, {hold:?} holds: fully utilized {percent:.1}% of the time, max wait {max_wait:.1?}"
         );
-        assert!(share >= 90.0 && longest_wait <= Duration::from_secs(5));
+        assert!(percent >= 90.0 && max_wait <= Duration::from_secs(5));
     }
 }
 
@@ -68,7 +68,7 @@ fn run(seed: u64, hold: Duration, faults: fn(&SimRuntime, &SimCluster)) -> Usage
     });
     faults(&sim, &cluster);
     let usage = Arc::new(Mutex::new(Usage {
-        changed: sim.now(),
+        changed_at: sim.now(),
         ..Usage::default()
     }));
     for process in 0..PROCESSES {
@@ -84,11 +84,11 @@ fn run(seed: u64, hold: Duration, faults: fn(&SimRuntime, &SimCluster)) -> Usage
             let task = async move {
                 loop {
                     let permit = semaphore.acquire().await.unwrap();
-                    usage.lock().unwrap().until(clock.now()).held[process] += 1;
+                    usage.lock().unwrap().advance_to(clock.now()).held[process] += 1;
                     clock
                         .sleep(clock.random().between(hold / 2, hold * 3 / 2))
                         .await;
-                    usage.lock().unwrap().until(clock.now()).held[process] -= 1;
+                    usage.lock().unwrap().advance_to(clock.now()).held[process] -= 1;
                     permit.release().await;
                 }
             };
@@ -96,34 +96,34 @@ fn run(seed: u64, hold: Duration, faults: fn(&SimRuntime, &SimCluster)) -> Usage
         }
     }
     sim.advance(DURATION);
-    *usage.lock().unwrap().until(sim.now())
+    *usage.lock().unwrap().advance_to(sim.now())
 }
 
 #[derive(Clone, Copy, Default)]
 struct Usage {
-    changed: Moment,
-    /// The number of permits of each process.
+    changed_at: Moment,
+    /// How many permits each process holds.
     held: [u32; PROCESSES],
-    /// For how long each process has had none.
+    /// How long each process has gone without a permit.
     waits: [Duration; PROCESSES],
     all_in_use: Duration,
-    longest_wait: Duration,
+    max_wait: Duration,
 }
 
 impl Usage {
-    /// Adds the time since the last change.
-    fn until(&mut self, now: Moment) -> &mut Self {
-        let time = now.duration_since(std::mem::replace(&mut self.changed, now));
+    /// Accounts for the time elapsed since the last change.
+    fn advance_to(&mut self, now: Moment) -> &mut Self {
+        let elapsed = now.duration_since(std::mem::replace(&mut self.changed_at, now));
         if self.held.iter().sum::<u32>() == 5 {
-            self.all_in_use += time;
+            self.all_in_use += elapsed;
         }
         for (held, wait) in self.held.iter().zip(&mut self.waits) {
             *wait = if *held == 0 {
-                *wait + time
+                *wait + elapsed
             } else {
                 Duration::ZERO
             };
-            self.longest_wait = self.longest_wait.max(*wait);
+            self.max_wait = self.max_wait.max(*wait);
         }
         self
     }

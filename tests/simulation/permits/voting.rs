@@ -1,4 +1,4 @@
-//! Nodes that vote for the wrong permit, to show that the check for surplus holders can fail.
+//! Provides nodes that vote for the wrong permit, to prove that the capacity check can fail.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -15,7 +15,7 @@ use crate::harness::Interceptor;
 pub(crate) enum Votes {
     /// Nodes vote for the permit that was requested.
     ForOnePermit,
-    /// The same, on nodes that cannot notify.
+    /// Like `ForOnePermit`, but the nodes don't support notifications.
     WithoutNotifications,
     /// Nodes vote for any free permit, so clients add up votes for different permits. Some
     /// libraries have this bug.
@@ -26,8 +26,8 @@ pub(crate) enum Votes {
 pub(super) struct PermitVoting {
     votes: Votes,
     permits: usize,
-    /// The permits that a node gave instead of the requested ones.
-    given: Mutex<BTreeMap<Token, Resource>>,
+    /// The permit actually granted to each token, in place of the one it requested.
+    substitutes: Mutex<BTreeMap<Token, Resource>>,
 }
 
 impl PermitVoting {
@@ -35,7 +35,7 @@ impl PermitVoting {
         Self {
             votes,
             permits,
-            given: Mutex::default(),
+            substitutes: Mutex::default(),
         }
     }
 }
@@ -63,23 +63,23 @@ impl Interceptor for PermitVoting {
                 if matches!(reply.vote, Vote::Granted { .. }) {
                     break;
                 }
-                let permit =
-                    Part::Permit(permit).resource("", &Resource::new("s").expect("a name"));
+                let permit = Part::Permit(permit)
+                    .resource("", &Resource::new("s").expect("valid resource name"));
                 reply = link.call(&request_for(permit.clone())).await?;
-                self.given
+                self.substitutes
                     .lock()
-                    .expect("nobody panics")
+                    .expect("mutex poisoned")
                     .insert(request.token.clone(), permit);
             }
             return Ok(reply);
         }
-        let given = self
-            .given
+        let substitutes = self
+            .substitutes
             .lock()
-            .expect("nobody panics")
+            .expect("mutex poisoned")
             .get(&request.token)
             .cloned();
-        match given {
+        match substitutes {
             Some(permit) => link.call(&request_for(permit)).await,
             None => link.call(request).await,
         }

@@ -1,4 +1,4 @@
-//! The rules that must hold during a rollout.
+//! Checks the invariants that must hold during a rollout.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +9,7 @@ use redlock_core::{Error, Fence, Guard, Moment, Resource};
 
 use crate::harness::{Kind, Recorder};
 
-/// Receives the results of all processes, and reports violations to the recorder.
+/// Collects results from every process and reports violations to the recorder.
 pub(super) struct Checker {
     recorder: Recorder,
     state: Mutex<State>,
@@ -30,7 +30,7 @@ impl Checker {
         }
     }
 
-    /// Processes come and go, so holders are numbered by their guards.
+    /// Records an acquisition. Processes come and go, so each guard counts as a separate holder.
     pub(super) fn acquired(&self, guard: &Guard, kept_until: Moment) {
         let mut state = self.state();
         state.guards += 1;
@@ -43,7 +43,7 @@ impl Checker {
         if let Some(last) = previous.filter(|last| fence <= *last) {
             self.recorder.fail(
                 Kind::FenceOrder,
-                format!("a fencing token has not grown: {resource:?} has {fence} after {last}"),
+                format!("fencing token did not increase: {resource:?} got {fence} after {last}"),
             );
         }
     }
@@ -53,18 +53,18 @@ impl Checker {
         if !is_first {
             self.recorder.fail(
                 Kind::JobRanTwice,
-                format!("a job has run twice: tick {tick}"),
+                format!("the job ran twice for tick {tick}"),
             );
         }
     }
 
-    /// Counts the event that a call returns. Any error is a violation.
+    /// Counts the event returned by a call, treating any error as a violation.
     pub(super) fn returned(&self, result: Result<&'static str, Error>) {
         match result {
             Ok(event) => self.count(event),
             Err(error) => self
                 .recorder
-                .fail(Kind::UnexpectedError, format!("a call has failed: {error}")),
+                .fail(Kind::UnexpectedError, format!("call failed: {error}")),
         }
     }
 

@@ -1,4 +1,5 @@
-//! What changes while processes with different lists run side by side.
+//! Demonstrates in the simulator what works, and what doesn't, while processes with different node
+//! lists run side by side.
 
 use std::time::Duration;
 
@@ -6,29 +7,29 @@ use redlock_core::{Error, Fence, Redlock};
 use redlock_testkit::{SimCluster, SimRuntime};
 use redlocks_tests::FLUSH_TIMEOUT;
 
-use super::{A, B, C, D, List, TTL, WINDOW, process::Process};
+use super::{A, B, C, D, NodeList, TTL, WINDOW, process::Process};
 use crate::harness::{Log, MS, SECOND, ShutDownOnDrop, print_uncaptured};
 
 #[test]
-fn a_try_with_the_longer_list_returns_an_error_for_a_held_lock() {
+fn try_acquire_with_longer_list_errors_on_held_lock() {
     let nodes = Nodes::new();
     let old = nodes.redlock(&[A]);
     let new = nodes.redlock(&[A, B]);
     nodes.sim.block_on(async {
-        // Without a measured round trip, the attempt would not wait for the second answer.
+        // Measure the round-trip time first, or the attempt wouldn't wait for the second response.
         new.lock("s").await.unwrap().release().await;
         let _guard = old.lock("r").await.unwrap();
         let start = nodes.sim.now();
         let error = new.lock("r").try_acquire().await.unwrap_err();
         assert!(matches!(error, Error::Contended(_)), "{error}");
         assert!(error.is_contended());
-        let took = nodes.sim.now().duration_since(start);
-        assert!((SECOND..6 * SECOND).contains(&took), "{took:?}");
+        let elapsed = nodes.sim.now().duration_since(start);
+        assert!((SECOND..6 * SECOND).contains(&elapsed), "{elapsed:?}");
     });
 }
 
 #[test]
-fn a_lease_is_lost_if_a_process_with_the_longer_list_adopts_it() {
+fn lease_is_lost_when_adopted_with_longer_list() {
     for short in [&[A], &[B]] {
         let nodes = Nodes::new();
         let short = nodes.redlock(short);
@@ -47,7 +48,7 @@ fn a_lease_is_lost_if_a_process_with_the_longer_list_adopts_it() {
 }
 
 #[test]
-fn a_job_is_not_repeated_if_the_only_node_with_its_mark_is_slow() {
+fn job_does_not_rerun_when_only_marked_node_is_slow() {
     let nodes = Nodes::new();
     let old = Process::new(&nodes.sim, &nodes.cluster, &[A, B]);
     old.links[B].extra_latency(150 * MS);
@@ -63,7 +64,7 @@ fn a_job_is_not_repeated_if_the_only_node_with_its_mark_is_slow() {
 
 #[test]
 fn four_nodes_tolerate_one_failure_and_two_nodes_none() {
-    let is_available = |list: List, failed: List| {
+    let is_available = |list: NodeList, failed: NodeList| {
         let nodes = Nodes::new();
         for &node in failed {
             nodes.cluster.nodes()[node].crash();
@@ -77,18 +78,18 @@ fn four_nodes_tolerate_one_failure_and_two_nodes_none() {
 }
 
 #[test]
-fn a_new_counter_is_larger_only_after_the_clock_difference() {
-    for (pause, grows) in [(9 * SECOND, false), (11 * SECOND, true)] {
+fn fencing_token_on_new_node_increases_only_after_clock_skew_elapses() {
+    for (delay, increases) in [(9 * SECOND, false), (11 * SECOND, true)] {
         let nodes = Nodes::new();
         nodes.cluster.nodes()[A].step_clock_forward(10 * SECOND);
         let old = nodes.fence(&[A]);
-        nodes.sim.advance(pause);
-        assert_eq!(nodes.fence(&[B]) > old, grows, "{pause:?}");
+        nodes.sim.advance(delay);
+        assert_eq!(nodes.fence(&[B]) > old, increases, "{delay:?}");
     }
 }
 
 #[test]
-fn a_counter_that_has_missed_tokens_catches_up_with_the_clock() {
+fn stale_fencing_counter_catches_up_with_clock() {
     let nodes = Nodes::new();
     nodes.fence(&[A, B]);
     nodes.fence(&[A]);
@@ -97,41 +98,44 @@ fn a_counter_that_has_missed_tokens_catches_up_with_the_clock() {
 }
 
 #[test]
-fn waiters_take_turns_on_an_even_number_of_nodes() {
-    let lists: [List; 2] = [&[A, B], &[A, B, C, D]];
+fn lock_is_fair_with_even_node_count() {
+    let lists: [NodeList; 2] = [&[A, B], &[A, B, C, D]];
     for list in lists {
-        let passed = turns_passed([list; 6], 10 * MS);
-        assert!(passed.iter().all(|turns| *turns <= IN_ORDER), "{passed:?}");
+        let waited = max_turns_waited([list; 6], 10 * MS);
+        assert!(
+            waited.iter().all(|turns| *turns <= MAX_FAIR_GAP),
+            "{waited:?}"
+        );
     }
 }
 
-/// A lock on one of two nodes looks like a split vote, but the waiter ends its pause when it is
-/// called.
+/// A lock held on one of two nodes looks like a split vote, but the waiter cuts its backoff short
+/// when it's notified of its turn.
 #[test]
-fn a_waiter_with_the_longer_list_keeps_its_turn() {
-    let passed = turns_passed([&[A, B], &[A], &[A], &[A], &[A], &[A]], 300 * MS);
-    assert!(passed[0] <= IN_ORDER, "{passed:?}");
+fn waiter_with_longer_list_is_served_fairly() {
+    let waited = max_turns_waited([&[A, B], &[A], &[A], &[A], &[A], &[A]], 300 * MS);
+    assert!(waited[0] <= MAX_FAIR_GAP, "{waited:?}");
 }
 
 #[test]
 #[ignore = "prints the measurements for the book"]
 fn print_turns_passed() {
-    let changes: [(List, List); 2] = [(&[A], &[A, B]), (&[A, B, C], &[A, B, C, D])];
+    let changes: [(NodeList, NodeList); 2] = [(&[A], &[A, B]), (&[A, B, C], &[A, B, C, D])];
     for (short, long) in changes {
         for count in [1, 3] {
             let mut lists = [short; 6];
             lists[..count].fill(long);
             for hold in [10 * MS, 300 * MS] {
-                let passed = turns_passed(lists, hold);
-                print_uncaptured(format_args!("{lists:?}, held for {hold:?}: {passed:?}"));
+                let waited = max_turns_waited(lists, hold);
+                print_uncaptured(format_args!("{lists:?}, held for {hold:?}: {waited:?}"));
             }
         }
     }
 }
 
-/// Six processes take one lock again and again. Returns, for each of them, the most turns that the
-/// others had between two of its own.
-fn turns_passed(lists: [List; 6], hold: Duration) -> [usize; 6] {
+/// Runs six processes that contend for one lock in a loop. Returns, for each process, the longest
+/// run of acquisitions by the others.
+fn max_turns_waited(lists: [NodeList; 6], hold: Duration) -> [usize; 6] {
     let nodes = Nodes::new();
     let turns = Log::default();
     for (process, list) in lists.into_iter().enumerate() {
@@ -150,15 +154,15 @@ fn turns_passed(lists: [List; 6], hold: Duration) -> [usize; 6] {
     }
     nodes.sim.advance(300 * hold);
     let turns = turns.take();
-    assert!(turns.len() >= 60, "only {} turns", turns.len());
+    assert!(turns.len() >= 60, "only {} acquisitions", turns.len());
     std::array::from_fn(|process| {
         let gaps = turns.split(|turn| *turn == process);
         gaps.map(<[usize]>::len).max().unwrap()
     })
 }
 
-/// The order is kept if none of the five other processes has more than two turns in between.
-const IN_ORDER: usize = 10;
+/// The lock counts as fair if the other five processes get at most two turns each while one waits.
+const MAX_FAIR_GAP: usize = 10;
 
 struct Nodes {
     sim: SimRuntime,
@@ -176,12 +180,12 @@ impl Nodes {
         }
     }
 
-    fn redlock(&self, list: List) -> Redlock {
+    fn redlock(&self, list: NodeList) -> Redlock {
         Process::new(&self.sim, &self.cluster, list).redlock
     }
 
-    /// Locks a resource once in a new process, and returns the fencing token.
-    fn fence(&self, list: List) -> Fence {
+    /// Acquires and releases the lock in a new process, and returns the fencing token.
+    fn fence(&self, list: NodeList) -> Fence {
         let redlock = self.redlock(list);
         self.sim.block_on(async {
             let guard = redlock.lock("r").fenced().await.unwrap();

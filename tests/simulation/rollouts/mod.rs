@@ -1,7 +1,8 @@
-//! Fleets that change their list of nodes under load, one process at a time.
+//! Verifies in the simulator that a fleet can change its node list under load, one process at a
+//! time.
 //!
-//! The procedure is that of `docs/changing-servers.md`. Each of its rules has a test that omits the
-//! rule and expects a violation.
+//! The rollouts follow the procedure in `docs/changing-servers.md`. For each of its rules, one test
+//! breaks the rule and expects a violation.
 
 mod checker;
 mod mixed_lists;
@@ -16,7 +17,7 @@ use crate::harness::{Checks, Kind, Recorder, SECOND, Scenario, index, seed_count
 
 #[test]
 #[ignore = "slow"]
-fn one_node_at_a_time_is_safe() {
+fn changing_one_node_at_a_time_is_safe() {
     let scenario = Scenario {
         workload: run,
         faults: Plan::valid,
@@ -26,7 +27,7 @@ fn one_node_at_a_time_is_safe() {
 }
 
 #[test]
-fn skipping_the_middle_list_causes_two_holders() {
+fn skipping_intermediate_list_breaks_mutual_exclusion() {
     for lists in CHANGES {
         assert_detected(Kind::TooManyHolders, |plan| Plan {
             lists: vec![lists[0], lists[2]],
@@ -37,21 +38,21 @@ fn skipping_the_middle_list_causes_two_holders() {
 }
 
 #[test]
-fn a_pause_shorter_than_the_ttl_causes_two_holders() {
+fn delay_shorter_than_ttl_breaks_mutual_exclusion() {
     for work in [Work::Leases, Work::MinimumHolds] {
-        assert_detected(Kind::TooManyHolders, |plan| plan.hurried(work));
+        assert_detected(Kind::TooManyHolders, |plan| plan.without_delays(work));
     }
 }
 
 #[test]
-fn a_pause_shorter_than_the_window_repeats_a_job() {
-    assert_detected(Kind::JobRanTwice, |plan| plan.hurried(Work::Jobs));
+fn delay_shorter_than_window_reruns_job() {
+    assert_detected(Kind::JobRanTwice, |plan| plan.without_delays(Work::Jobs));
 }
 
 #[test]
-fn a_pause_shorter_than_the_clock_difference_lets_tokens_go_back() {
+fn delay_shorter_than_clock_skew_breaks_fencing_order() {
     assert_detected(Kind::FenceOrder, |plan| Plan {
-        clock_difference: 100 * PAUSE,
+        clock_skew: 100 * ROLLOUT_DELAY,
         counters: Counters::Keep,
         work: Work::FencedLocks,
         ..plan
@@ -59,14 +60,15 @@ fn a_pause_shorter_than_the_clock_difference_lets_tokens_go_back() {
 }
 
 #[test]
-fn a_failed_node_of_two_causes_failed_calls() {
+fn losing_one_of_two_nodes_fails_calls() {
     assert_detected(Kind::UnexpectedError, |plan| Plan {
         failed_node: Some(B),
         ..plan
     });
 }
 
-/// Expects this violation in one of 500 seeds. Unless `change` sets other lists, B replaces A.
+/// Asserts that a `kind` violation occurs within 500 seeds. Node B replaces node A unless `change`
+/// overrides the lists.
 #[track_caller]
 fn assert_detected(kind: Kind, change: impl Fn(Plan) -> Plan + Sync) {
     let plan = |random: &SimRandom| {
@@ -80,36 +82,36 @@ fn assert_detected(kind: Kind, change: impl Fn(Plan) -> Plan + Sync) {
         faults: plan,
         checks: Checks::Only(kind),
     };
-    scenario.expect_violation(500);
+    scenario.assert_finds_violation(500);
 }
 
-/// What the operator does, and under which conditions.
+/// The operator's procedure and the conditions it runs under.
 #[derive(Debug)]
 struct Plan {
-    /// The fleet starts with the first list. Each further list is one rollout.
-    lists: Vec<List>,
-    /// The longest time that the rollout leaves between two processes.
-    longest_gap: Duration,
-    /// The time between two rollouts.
-    pause: Duration,
+    /// The fleet starts with the first list, and each later list is one rollout.
+    lists: Vec<NodeList>,
+    /// The maximum delay between replacing one process and the next.
+    max_gap: Duration,
+    /// The delay between rollouts.
+    delay: Duration,
     counters: Counters,
-    /// The largest difference between the clocks of two nodes.
-    clock_difference: Duration,
-    /// A node that is down during the whole run.
+    /// The maximum clock skew between any two nodes.
+    clock_skew: Duration,
+    /// A node that's down for the entire run.
     failed_node: Option<usize>,
     work: Work,
 }
 
-/// What happens to the fencing counters between two rollouts.
+/// What happens to the fencing counters between rollouts.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Counters {
     /// The operator locks each fenced resource once.
     Refresh,
-    /// Nothing.
+    /// The operator leaves the counters alone.
     Keep,
 }
 
-/// What the processes do.
+/// The workload that each process runs.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Work {
     All,
@@ -121,27 +123,27 @@ enum Work {
 
 impl Plan {
     fn valid(random: &SimRandom) -> Self {
-        let (counters, clock_difference) = if random.chance(0.5) {
+        let (counters, clock_skew) = if random.chance(0.5) {
             (Counters::Refresh, 3600 * SECOND)
         } else {
-            (Counters::Keep, SMALL_CLOCK_DIFFERENCE)
+            (Counters::Keep, SMALL_CLOCK_SKEW)
         };
         Self {
             lists: CHANGES[index(random, CHANGES.len())].to_vec(),
-            longest_gap: random.between(Duration::ZERO, SECOND),
-            pause: PAUSE,
+            max_gap: random.between(Duration::ZERO, SECOND),
+            delay: ROLLOUT_DELAY,
             counters,
-            clock_difference,
+            clock_skew,
             failed_node: None,
             work: Work::All,
         }
     }
 
-    /// Each rollout is complete before the next one begins, but there is no pause.
-    fn hurried(self, work: Work) -> Self {
+    /// Removes all delays. Each rollout still completes before the next one starts.
+    fn without_delays(self, work: Work) -> Self {
         Self {
-            longest_gap: Duration::ZERO,
-            pause: Duration::ZERO,
+            max_gap: Duration::ZERO,
+            delay: Duration::ZERO,
             counters: Counters::Keep,
             work,
             ..self
@@ -155,7 +157,7 @@ fn run(recorder: &Recorder, plan: impl Fn(&SimRandom) -> Plan) {
     sim.log(format_args!("{plan:?}"));
     let cluster = SimCluster::new(&sim, 4);
     for node in cluster.nodes() {
-        node.step_clock_forward(sim.random().between(Duration::ZERO, plan.clock_difference));
+        node.step_clock_forward(sim.random().between(Duration::ZERO, plan.clock_skew));
     }
     if let Some(node) = plan.failed_node {
         cluster.nodes()[node].crash();
@@ -173,7 +175,7 @@ async fn execute(plan: &Plan, sim: &SimRuntime, cluster: &SimCluster, checker: &
         sim.log(format_args!("the rollout of {list:?} begins"));
         for old in std::mem::take(&mut fleet) {
             fleet.push(start(list));
-            let gap = random.between(Duration::ZERO, plan.longest_gap);
+            let gap = random.between(Duration::ZERO, plan.max_gap);
             sim.sleep(gap).await;
             if random.chance(0.5) {
                 checker.count("process crashed");
@@ -189,7 +191,7 @@ async fn execute(plan: &Plan, sim: &SimRuntime, cluster: &SimCluster, checker: &
                 let operator = Process::new(sim, cluster, list);
                 operator.lock_each_fenced_resource(checker).await;
             }
-            sim.sleep(plan.pause).await;
+            sim.sleep(plan.delay).await;
         }
     }
     sim.sleep(SECOND).await;
@@ -199,14 +201,14 @@ async fn execute(plan: &Plan, sim: &SimRuntime, cluster: &SimCluster, checker: &
 }
 
 /// The indexes of the nodes that a process uses.
-type List = &'static [usize];
+type NodeList = &'static [usize];
 
 const A: usize = 0;
 const B: usize = 1;
 const C: usize = 2;
 const D: usize = 3;
 
-const CHANGES: [[List; 3]; 4] = [
+const CHANGES: [[NodeList; 3]; 4] = [
     [&[A], &[A, B], &[B]],
     [&[A, B, C], &[A, B, C, D], &[B, C, D]],
     [&[A], &[A, B], &[A, B, C]],
@@ -216,7 +218,7 @@ const CHANGES: [[List; 3]; 4] = [
 const PROCESSES: usize = 3;
 const TTL: Duration = Duration::from_secs(2);
 const WINDOW: Duration = Duration::from_secs(2);
-const SMALL_CLOCK_DIFFERENCE: Duration = Duration::from_secs(2);
+const SMALL_CLOCK_SKEW: Duration = Duration::from_secs(2);
 
-/// Just longer than the TTL, the window and the small clock difference.
-const PAUSE: Duration = Duration::from_millis(2050);
+/// Slightly longer than each of `TTL`, `WINDOW` and `SMALL_CLOCK_SKEW`.
+const ROLLOUT_DELAY: Duration = Duration::from_millis(2050);

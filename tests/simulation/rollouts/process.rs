@@ -1,4 +1,4 @@
-//! A process with its own list of nodes, and the work that it does.
+//! Provides a simulated process with its own node list, and the workloads it runs.
 
 use std::{
     sync::{
@@ -15,7 +15,7 @@ use futures::{
 use redlock_core::{Error, Guard, Lock, Moment, NoRuntime, Redlock, Renewal};
 use redlock_testkit::{SimClient, SimCluster, SimLink, SimRandom, SimRuntime};
 
-use super::{List, TTL, WINDOW, Work, checker::Checker};
+use super::{NodeList, TTL, WINDOW, Work, checker::Checker};
 use crate::harness::{MS, SECOND};
 
 pub(super) struct Process {
@@ -32,15 +32,15 @@ pub(super) struct RunningProcess {
     tasks: Vec<BoxFuture<'static, Result<(), NoRuntime>>>,
 }
 
-/// One call of a task. It returns the event to count.
+/// One iteration of a task, which returns the event to count.
 type Call = for<'a> fn(&'a Process, &'a Checker) -> BoxFuture<'a, Result<&'static str, Error>>;
 
-/// The tasks of each process, with their longest pause between two calls in milliseconds.
+/// The tasks that each process runs, with the maximum delay between calls in milliseconds.
 const TASKS: [(Work, u32, Call); 5] = [
     (Work::FencedLocks, 200, |process, checker| {
         process.fenced_lock(0, checker).boxed()
     }),
-    // Some of these resources are not locked between two rollouts.
+    // Some of these resources never get locked between one rollout and the next.
     (Work::FencedLocks, 200, |process, checker| {
         let resource = process.sim.random().below(FENCED_RESOURCES);
         process.fenced_lock(resource, checker).boxed()
@@ -57,8 +57,8 @@ const TASKS: [(Work, u32, Call); 5] = [
 ];
 
 impl Process {
-    /// Each node is up to 5 ms further away than usual.
-    pub(super) fn new(sim: &SimRuntime, cluster: &SimCluster, list: List) -> Self {
+    /// Creates a process with up to 5 ms of extra latency to each node in `list`.
+    pub(super) fn new(sim: &SimRuntime, cluster: &SimCluster, list: NodeList) -> Self {
         let all = cluster.links();
         let links: Vec<SimLink> = list.iter().map(|&node| all[node].clone()).collect();
         for link in &links {
@@ -85,17 +85,17 @@ impl Process {
         let process = Arc::new(self);
         let is_stopping = Arc::new(AtomicBool::new(false));
         let mut tasks = Vec::new();
-        for (kind, longest_pause, call) in TASKS {
+        for (kind, max_delay, call) in TASKS {
             if work != Work::All && work != kind {
                 continue;
             }
-            let own = Arc::clone(&process);
+            let task_process = Arc::clone(&process);
             let checker = Arc::clone(checker);
             let is_stopping = Arc::clone(&is_stopping);
             let task = process.client.run(async move {
                 while !is_stopping.load(Ordering::Relaxed) {
-                    checker.returned(call(&own, &checker).await);
-                    own.sleep_up_to(longest_pause * MS).await;
+                    checker.returned(call(&task_process, &checker).await);
+                    task_process.sleep_up_to(max_delay * MS).await;
                 }
             });
             tasks.push(task.boxed());
@@ -120,20 +120,20 @@ impl Process {
         checker.acquired(&guard, Moment::ORIGIN);
         checker.issued(guard.resource(), guard.fence());
         let needs_renewal = self.sim.random().chance(0.01);
-        let (time, event) = if needs_renewal {
+        let (duration, event) = if needs_renewal {
             (TTL, "fenced lock, renewed")
         } else {
             (10 * MS, "fenced lock")
         };
-        guard.while_held(self.client.sleep(time)).await?;
+        guard.while_held(self.client.sleep(duration)).await?;
         guard.release().await;
         Ok(event)
     }
 
-    /// Takes a lease, which stays valid if the process ends.
+    /// Acquires a lease, which stays valid after the process exits.
     async fn lease(&self, checker: &Checker) -> Result<&'static str, Error> {
-        let lock = self.redlock.lock(self.one_of("lease"));
-        let Some(guard) = briefly(lock.renewal(Renewal::off())).await? else {
+        let lock = self.redlock.lock(self.random_resource("lease"));
+        let Some(guard) = acquire_with_short_timeout(lock.renewal(Renewal::off())).await? else {
             return Ok("lease, taken");
         };
         checker.acquired(&guard, self.sim.now().saturating_add(guard.remaining()));
@@ -142,10 +142,10 @@ impl Process {
     }
 
     async fn minimum_hold(&self, checker: &Checker) -> Result<&'static str, Error> {
-        let time = TTL * 9 / 10;
-        let kept_until = self.sim.now().saturating_add(time);
-        let lock = self.redlock.lock(self.one_of("minimum"));
-        let Some(guard) = briefly(lock.min_hold(time)).await? else {
+        let duration = TTL * 9 / 10;
+        let kept_until = self.sim.now().saturating_add(duration);
+        let lock = self.redlock.lock(self.random_resource("minimum"));
+        let Some(guard) = acquire_with_short_timeout(lock.min_hold(duration)).await? else {
             return Ok("minimum hold, taken");
         };
         checker.acquired(&guard, kept_until);
@@ -153,9 +153,9 @@ impl Process {
         Ok("minimum hold")
     }
 
-    /// Runs the job of a tick that was due at most one window ago.
+    /// Runs the job for a tick that was due at most one window ago.
     async fn job(&self, checker: &Checker) -> Result<&'static str, Error> {
-        let ticks = |time: Duration| (time.as_millis() / TICK.as_millis()) as u64;
+        let ticks = |duration: Duration| (duration.as_millis() / TICK.as_millis()) as u64;
         let latest = ticks(self.sim.now().since_origin());
         let tick = latest.saturating_sub(self.sim.random().below(ticks(WINDOW)));
         let once = self.redlock.once("report", tick, WINDOW);
@@ -163,25 +163,26 @@ impl Process {
             return Ok("job skipped");
         };
         checker.acquired(&guard, Moment::ORIGIN);
-        // A crash before the mark may always repeat a job, so only marked jobs count.
+        // A job can always rerun if the process crashes before marking it done, so only count
+        // marked jobs.
         mark.set().await?;
         checker.job_finished(tick);
         guard.release().await;
         Ok("job")
     }
 
-    fn one_of(&self, kind: &str) -> String {
+    fn random_resource(&self, kind: &str) -> String {
         format!("{kind}:{}", self.sim.random().below(3))
     }
 
-    async fn sleep_up_to(&self, longest: Duration) {
-        let time = self.sim.random().between(Duration::ZERO, longest);
-        self.client.sleep(time).await;
+    async fn sleep_up_to(&self, max: Duration) {
+        let duration = self.sim.random().between(Duration::ZERO, max);
+        self.client.sleep(duration).await;
     }
 }
 
 impl RunningProcess {
-    /// Ends the process at once. Its keys and tickets stay on the nodes.
+    /// Kills the process immediately, leaving its keys and tickets on the nodes.
     pub(super) fn crash(self) {
         self.process.client.freeze(3600 * SECOND);
         self.process
@@ -190,7 +191,7 @@ impl RunningProcess {
             .for_each(SimLink::close_subscriptions);
     }
 
-    /// Ends the process when its calls have returned. Releases in the background are lost.
+    /// Stops the process once its in-flight calls return. Background releases are lost.
     pub(super) async fn stop(mut self) {
         self.is_stopping.store(true, Ordering::Relaxed);
         join_all(self.tasks.drain(..)).await;
@@ -198,8 +199,8 @@ impl RunningProcess {
     }
 }
 
-/// Waits briefly for a lock. `None` if another process has it.
-async fn briefly(lock: Lock) -> Result<Option<Guard>, Error> {
+/// Waits up to 50 ms for the lock, and returns `None` if another process holds it.
+async fn acquire_with_short_timeout(lock: Lock) -> Result<Option<Guard>, Error> {
     match lock.timeout(50 * MS).await {
         Ok(guard) => Ok(Some(guard)),
         Err(error) if error.is_contended() => Ok(None),

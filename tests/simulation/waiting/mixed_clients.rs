@@ -1,5 +1,6 @@
-//! Clients of different kinds keep one lock busy: with and without notifications, and each with its
-//! own settings. After the faults have ended, each must be served again and again.
+//! Verifies in the simulator that no client starves when clients with different settings, with and
+//! without notifications, contend for one lock. Once the faults are healed, every client must keep
+//! getting the lock.
 
 use std::{
     collections::BTreeMap,
@@ -14,31 +15,31 @@ use crate::harness::{
     Checks, Fleet, Kind, MS, Recorder, SECOND, Scenario, WithoutNotifications, index, seed_count,
 };
 
-/// Waiters with and without notifications, and with different settings, are all served.
+/// Every waiter is served, whatever its settings and whether it polls or is notified.
 #[test]
 #[ignore = "slow"]
-fn clients_of_different_kinds_are_served() {
+fn mixed_clients_do_not_starve() {
     let scenario = Scenario {
         workload: run,
-        faults: disturb,
+        faults: inject_faults,
         checks: Checks::All,
     };
     scenario
         .run(seed_count(300, 3_000))
-        .expect_events(&EXPECTED_EVENTS);
+        .assert_saw_all(&EXPECTED_EVENTS);
 }
 
 const EXPECTED_EVENTS: [&str; 2] = ["served after polling", "served after a notification"];
 
-/// The settings of one process.
+/// One process's settings.
 #[derive(Clone, Copy, Debug)]
 struct ClientKind {
     polls: bool,
-    distance: Duration,
+    extra_latency: Duration,
     ttl: Duration,
     node_timeout: Duration,
-    longest_pause: Duration,
-    /// With a timeout, the process has two tasks, so that one of them is always waiting.
+    max_retry_delay: Duration,
+    /// A process with a timeout runs two tasks, so that one is always waiting.
     timeout: Option<Duration>,
 }
 
@@ -46,22 +47,22 @@ impl ClientKind {
     fn draw(random: &SimRandom) -> Self {
         Self {
             polls: random.chance(0.5),
-            distance: [0, 0, 5, 15][index(random, 4)] * MS,
+            extra_latency: [0, 0, 5, 15][index(random, 4)] * MS,
             ttl: [1, 2, 3][index(random, 3)] * SECOND,
             node_timeout: [100, 100, 300][index(random, 3)] * MS,
-            longest_pause: [50, 1000, 1000, 2000][index(random, 4)] * MS,
+            max_retry_delay: [50, 1000, 1000, 2000][index(random, 4)] * MS,
             timeout: random.chance(0.2).then_some(700 * MS),
         }
     }
 
-    /// The longest time until the nodes store the ticket of the process.
+    /// Returns the maximum time until the nodes store this process's ticket.
     fn time_to_join(self, hold: Duration) -> Duration {
-        // A waiter that polls must also have seen two holders.
-        SECOND.max(hold) + self.longest_pause * 3
+        // A polling waiter only joins the queue after it has seen two holders.
+        SECOND.max(hold) + self.max_retry_delay * 3
     }
 
-    /// The longest time for which a turn of the process keeps others waiting.
-    fn turn(self, hold: Duration) -> Duration {
+    /// Returns how long this process's turn can keep the others waiting.
+    fn max_turn_time(self, hold: Duration) -> Duration {
         let claim = if self.polls {
             SECOND
         } else {
@@ -71,7 +72,7 @@ impl ClientKind {
     }
 }
 
-/// When each process last got the lock.
+/// When each process last acquired the lock.
 type ServedAt = Arc<Mutex<BTreeMap<usize, Moment>>>;
 
 fn run(recorder: &Recorder, faults: fn(&Fleet, &[SimClient])) {
@@ -90,26 +91,28 @@ fn run(recorder: &Recorder, faults: fn(&Fleet, &[SimClient])) {
         faults(&fleet, &clients);
     }
 
-    // No process gets the lock more than twice before one that has a ticket.
-    let round: Duration = kinds.iter().map(|kind| kind.turn(hold)).sum();
+    // No process acquires the lock more than twice ahead of a queued process.
+    let round: Duration = kinds.iter().map(|kind| kind.max_turn_time(hold)).sum();
     let limit = |kind: &ClientKind| kind.time_to_join(hold) + round * 2;
-    let began = sim.now();
-    let end = began.saturating_add(kinds.iter().map(limit).max().unwrap() * 3 / 2);
+    let started_at = sim.now();
+    let end = started_at.saturating_add(kinds.iter().map(limit).max().unwrap() * 3 / 2);
     while sim.now() < end && !recorder.has_failed() {
         sim.advance(100 * MS);
         let served_at = served_at.lock().unwrap();
         for (number, kind) in kinds.iter().enumerate() {
-            let since = served_at.get(&number).map_or(began, |at| began.max(*at));
+            let since = served_at
+                .get(&number)
+                .map_or(started_at, |at| started_at.max(*at));
             let waited = sim.now().duration_since(since);
             if waited > limit(kind) {
-                let violation = format!("process {number} starves for {waited:?}: {kind:?}");
+                let violation = format!("process {number} starved for {waited:?}: {kind:?}");
                 recorder.fail(Kind::NoProgress, violation);
             }
         }
     }
 }
 
-/// Starts a process that asks for the lock again as soon as it has released it.
+/// Starts a process that acquires and releases the lock in a tight loop.
 fn start(
     fleet: &Fleet,
     number: usize,
@@ -119,7 +122,7 @@ fn start(
     recorder: &Recorder,
 ) -> SimClient {
     let client = fleet.sim.client();
-    let lock = lock_of(fleet, &client, kind);
+    let lock = build_lock(fleet, &client, kind);
     let tasks = if kind.timeout.is_some() { 2 } else { 1 };
     for task in 0..tasks {
         let lock = lock.clone();
@@ -146,11 +149,11 @@ fn start(
     client
 }
 
-fn lock_of(fleet: &Fleet, client: &SimClient, kind: ClientKind) -> Lock {
+fn build_lock(fleet: &Fleet, client: &SimClient, kind: ClientKind) -> Lock {
     let links = fleet.cluster.links();
     links
         .iter()
-        .for_each(|link| link.extra_latency(kind.distance));
+        .for_each(|link| link.extra_latency(kind.extra_latency));
     let builder = if kind.polls {
         fleet.builder_on(links.into_iter().map(WithoutNotifications::on))
     } else {
@@ -160,7 +163,7 @@ fn lock_of(fleet: &Fleet, client: &SimClient, kind: ClientKind) -> Lock {
         .runtime(client.to_runtime())
         .ttl(kind.ttl)
         .node_timeout(kind.node_timeout)
-        .retry(Retry::exponential(50 * MS, kind.longest_pause).unwrap())
+        .retry(Retry::exponential(50 * MS, kind.max_retry_delay).unwrap())
         .build()
         .unwrap();
     match kind.timeout {
@@ -169,9 +172,9 @@ fn lock_of(fleet: &Fleet, client: &SimClient, kind: ClientKind) -> Lock {
     }
 }
 
-/// Loses messages, freezes a process and restarts a node. Returns when the keys that this has left
-/// behind have expired.
-fn disturb(fleet: &Fleet, clients: &[SimClient]) {
+/// Drops messages, freezes a process and restarts a node, then waits for any orphaned keys to
+/// expire.
+fn inject_faults(fleet: &Fleet, clients: &[SimClient]) {
     let random = fleet.sim.random();
     fleet.cluster.network(Network {
         drop_request: 0.05,

@@ -1,4 +1,5 @@
-//! Tasks and processes that wait for a lock.
+//! Verifies fairness, wakeups and timeouts for tasks and processes waiting on a lock in the
+//! simulator.
 
 mod fairness;
 mod mixed_clients;

@@ -1,4 +1,4 @@
-//! How long calls take while nodes fail.
+//! Verifies how long calls wait, and what they return, while simulated nodes are failing.
 
 use std::time::Duration;
 
@@ -9,47 +9,50 @@ use redlock_testkit::MemoryNode;
 use crate::harness::{Fleet, Log, MS, SECOND};
 
 #[test]
-fn an_outage_ends_a_wait_at_its_timeout_or_else_within_about_ten_seconds() {
+fn quorum_loss_fails_wait_at_timeout_or_within_ten_seconds_by_default() {
     for fail in [MemoryNode::crash, MemoryNode::hang] {
         let fleet = Fleet::new(1, MS);
         fail(&fleet.nodes()[0]);
         let redlock = fleet.process();
-        let unavailable =
+        let assert_unavailable =
             |result: Result<Guard, _>| assert!(matches!(result, Err(Error::Unavailable(_))));
         let task = |number: u32| {
             redlock
                 .lock((number % 10).to_string())
                 .into_future()
-                .map(unavailable)
+                .map(assert_unavailable)
         };
-        let took = fleet.time(join_all((0..200).map(task)).map(drop));
+        let elapsed = fleet.time(join_all((0..200).map(task)).map(drop));
         let semaphore = redlock.semaphore("s", 3);
         let rw_lock = redlock.rw_lock("rw");
         let times = [
-            took,
+            elapsed,
             fleet.time(task(0)),
-            fleet.time(semaphore.acquire().map(unavailable)),
+            fleet.time(semaphore.acquire().map(assert_unavailable)),
             fleet.time(
                 semaphore
                     .acquire_many(2)
                     .map(|many| drop(many.unwrap_err())),
             ),
-            fleet.time(rw_lock.read().map(unavailable)),
-            fleet.time(rw_lock.write().map(unavailable)),
+            fleet.time(rw_lock.read().map(assert_unavailable)),
+            fleet.time(rw_lock.write().map(assert_unavailable)),
             fleet.time(redlock.check().map(|report| drop(report.unwrap_err()))),
         ];
         println!("{times:?}");
-        let is_in_time = |took| (5 * SECOND..10 * SECOND).contains(took);
-        assert!(times.iter().all(is_in_time), "{times:?}");
+        let is_in_range = |elapsed| (5 * SECOND..10 * SECOND).contains(elapsed);
+        assert!(times.iter().all(is_in_range), "{times:?}");
 
-        let timed_out = |result| assert!(matches!(result, Err(Error::TimedOut { .. })));
+        let assert_timed_out = |result| assert!(matches!(result, Err(Error::TimedOut { .. })));
         let lock = redlock.lock("a").timeout(40 * SECOND);
-        assert_eq!(fleet.time(lock.into_future().map(timed_out)), 40 * SECOND);
+        assert_eq!(
+            fleet.time(lock.into_future().map(assert_timed_out)),
+            40 * SECOND
+        );
     }
 }
 
 #[test]
-fn a_slow_node_that_is_needed_is_no_outage() {
+fn slow_node_needed_for_quorum_is_not_an_outage() {
     let fleet = Fleet::new(3, MS);
     let other = fleet
         .builder_on([fleet.cluster.links().remove(0)])
@@ -63,7 +66,7 @@ fn a_slow_node_that_is_needed_is_no_outage() {
 }
 
 #[test]
-fn a_timeout_bounds_every_call_to_a_hanging_node() {
+fn timeout_bounds_every_call_to_unresponsive_node() {
     let fleet = Fleet::new(1, MS);
     fleet.nodes()[0].hang();
     let builder = fleet.builder(Duration::ZERO).timeout(100 * MS);
@@ -89,13 +92,18 @@ fn a_timeout_bounds_every_call_to_a_hanging_node() {
         job.is_done().map(Result::err).boxed(),
     ];
     for (number, call) in calls.into_iter().enumerate() {
-        let check = |error| assert!(matches!(error, Some(Error::TimedOut { .. })), "{error:?}");
-        assert_eq!(fleet.time(call.map(check)), 100 * MS, "call {number}");
+        let assert_timed_out =
+            |error| assert!(matches!(error, Some(Error::TimedOut { .. })), "{error:?}");
+        assert_eq!(
+            fleet.time(call.map(assert_timed_out)),
+            100 * MS,
+            "call {number}"
+        );
     }
 }
 
 #[test]
-fn a_try_finds_the_lock_held_if_a_node_with_its_key_fails() {
+fn try_acquire_reports_held_when_node_with_key_fails() {
     for fail in [MemoryNode::crash, MemoryNode::hang] {
         let fleet = Fleet::new(3, MS);
         let guard = fleet.acquire(fleet.process().lock("r").ttl(3_600 * SECOND));
@@ -114,7 +122,7 @@ fn a_try_finds_the_lock_held_if_a_node_with_its_key_fails() {
 }
 
 #[test]
-fn calls_without_time_do_not_fail_waiters_beside_a_hanging_node() {
+fn zero_timeout_calls_do_not_fail_waiters_while_node_hangs() {
     let fleet = Fleet::new(3, MS);
     fleet.nodes()[0].hang();
     let processes = [(); 8].map(|()| fleet.process());
@@ -139,7 +147,7 @@ fn calls_without_time_do_not_fail_waiters_beside_a_hanging_node() {
 }
 
 #[test]
-fn only_waiters_outlast_a_quarantine() {
+fn quarantine_fails_job_mark_but_not_acquire() {
     let fleet = Fleet::new(1, MS);
     let node = &fleet.nodes()[0];
     let max_ttl = Ttl::new(50 * SECOND).unwrap();
@@ -150,7 +158,7 @@ fn only_waiters_outlast_a_quarantine() {
     let (_guard, mark) = fleet.sim.block_on(job.acquire()).unwrap().unwrap();
     node.crash_with_data_loss();
     node.restart();
-    let took = fleet.time(mark.set().map(|marked| drop(marked.unwrap_err())));
-    assert!((15 * SECOND..16 * SECOND).contains(&took), "{took:?}");
+    let elapsed = fleet.time(mark.set().map(|marked| drop(marked.unwrap_err())));
+    assert!((15 * SECOND..16 * SECOND).contains(&elapsed), "{elapsed:?}");
     drop(fleet.acquire(redlock.lock("r")));
 }

@@ -1,5 +1,5 @@
-//! A service that takes one lock per account. Requests arrive at random, and a few of the accounts
-//! are popular.
+//! Verifies polling latency and request counts in a simulated service that takes one lock per
+//! account. Requests arrive at random, and a few accounts are hot.
 
 use std::time::Duration;
 
@@ -9,21 +9,24 @@ use redlock_testkit::{NodeExt, SimRandom, SimRuntime};
 use crate::harness::{Fleet, Log, MS, SECOND, index};
 
 #[test]
-fn polling_keeps_up_with_a_tight_retry_loop_and_sends_no_more_requests() {
+fn polling_keeps_up_with_tight_retry_loop_without_extra_requests() {
     let polling = measure(Client::Waiting);
     let retry_loop = measure(Client::RetryLoop);
-    let found = format!("polling: {polling:?}, retry loop: {retry_loop:?}");
-    println!("{found}");
-    assert!(retry_loop.p99 > HOLD, "too little contention: {found}");
+    let summary = format!("polling: {polling:?}, retry loop: {retry_loop:?}");
+    println!("{summary}");
+    assert!(retry_loop.p99 > HOLD, "too little contention: {summary}");
     assert!(
         polling.p99 <= retry_loop.p99 * 3 / 2,
-        "polling is too slow: {found}"
+        "polling is too slow: {summary}"
     );
-    assert!(polling.node_requests <= retry_loop.node_requests, "{found}");
+    assert!(
+        polling.node_requests <= retry_loop.node_requests,
+        "{summary}"
+    );
 }
 
 #[test]
-fn a_subscribed_waiter_polls_quickly_behind_another_library() {
+fn subscribed_waiter_polls_quickly_behind_another_library() {
     let fleet = Fleet::new(1, MS / 10);
     let resource = Resource::new("r").unwrap();
     let token = Token::from_bytes("another library").unwrap();
@@ -66,7 +69,7 @@ struct Measurement {
     node_requests: u64,
 }
 
-/// Replays the same Poisson arrivals for any client, on a node without notifications.
+/// Replays the same Poisson arrivals for either kind of client, on a node without notifications.
 fn measure(client: Client) -> Measurement {
     let fleet = Fleet::new(1, MS / 2);
     let processes = [(); 8].map(|()| fleet.polling().build().unwrap());
@@ -100,7 +103,7 @@ fn measure(client: Client) -> Measurement {
     }
 }
 
-/// The popularity of 10,000 accounts, with the skew that YCSB uses.
+/// Returns cumulative popularity weights for 10,000 accounts, with the same skew as YCSB.
 fn cumulative_zipf_weights() -> Vec<f64> {
     let add_rank = |sum: &mut f64, rank| {
         *sum += f64::from(rank).powf(-0.99);

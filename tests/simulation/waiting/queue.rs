@@ -1,4 +1,5 @@
-//! Situations in which a race, or a simpler queue, fails its waiters.
+//! Verifies the wait queue in simulated scenarios where racing for the lock, or a simpler queue,
+//! would delay or starve waiters.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use redlock_testkit::{MemoryNode, SimClient};
 use crate::harness::{Fleet, Log, MS, SECOND};
 
 #[test]
-fn timeouts_behind_another_holder_do_not_blame_the_nodes() {
+fn contended_timeouts_do_not_blame_nodes() {
     let fleet = Fleet::new(3, MS);
     let _guard = fleet.acquire(fleet.process().lock("r"));
     let redlock = fleet.process();
@@ -27,18 +28,18 @@ fn timeouts_behind_another_holder_do_not_blame_the_nodes() {
 
 #[test]
 #[ignore = "slow"]
-fn a_distant_waiter_gets_its_turn() {
-    for (nodes, distance) in [(1, 3 * MS), (3, 3 * MS), (3, 20 * MS)] {
+fn high_latency_waiter_does_not_starve() {
+    for (nodes, extra_latency) in [(1, 3 * MS), (3, 3 * MS), (3, 20 * MS)] {
         let fleet = Fleet::new(nodes, MS / 10);
         let turns = fleet.keep_busy(8, |redlock| redlock.lock("r"));
-        let distant = fleet.builder(distance).build().unwrap();
+        let high_latency = fleet.builder(extra_latency).build().unwrap();
         for _ in 0..10 {
             fleet.sim.advance(50 * MS);
-            let took = fleet.time(distant.lock("r").run(async |_| ()).map(Result::unwrap));
-            // One turn of each other process, and its own round trips.
+            let elapsed = fleet.time(high_latency.lock("r").run(async |_| ()).map(Result::unwrap));
+            // Allow one turn for each of the other processes, plus the waiter's own round trips.
             assert!(
-                took < 8 * 3 * MS + distance * 14,
-                "{nodes} nodes, {distance:?}: {took:?}"
+                elapsed < 8 * 3 * MS + extra_latency * 14,
+                "{nodes} nodes, {extra_latency:?}: {elapsed:?}"
             );
         }
         assert!(turns.len() > 100);
@@ -46,9 +47,9 @@ fn a_distant_waiter_gets_its_turn() {
 }
 
 #[test]
-fn a_queued_process_makes_at_most_one_attempt_for_each_hand_over() {
-    // With the long holds, each waiter tries once when the reservation would have expired.
-    for (nodes, hold, per_hand_over) in [(1, MS, 0), (3, MS, 0), (1, SECOND, 1), (3, SECOND, 1)] {
+fn queued_process_makes_at_most_one_attempt_per_handoff() {
+    // With long holds, each waiter makes one attempt when the reservation would have expired.
+    for (nodes, hold, per_handoff) in [(1, MS, 0), (3, MS, 0), (1, SECOND, 1), (3, SECOND, 1)] {
         let fleet = Fleet::new(nodes, MS / 10);
         let guard = fleet.acquire(fleet.process().lock("r"));
         for number in 0..8 {
@@ -62,7 +63,7 @@ fn a_queued_process_makes_at_most_one_attempt_for_each_hand_over() {
         assert_eq!(
             fleet.nodes()[0].calls().acquire,
             8 * 2,
-            "one check every five seconds"
+            "each waiter should check once every five seconds"
         );
         fleet.nodes()[0].reset_calls();
         drop(guard);
@@ -70,29 +71,29 @@ fn a_queued_process_makes_at_most_one_attempt_for_each_hand_over() {
         let calls = fleet.nodes()[0].calls();
         assert_eq!(
             (calls.acquire, calls.release),
-            (8 + per_hand_over * (1..8).sum::<u64>(), 9)
+            (8 + per_handoff * (1..8).sum::<u64>(), 9)
         );
     }
 }
 
 #[test]
-fn a_busy_lock_wakes_each_waiter_about_ten_times_a_second() {
+fn contended_lock_notifies_about_ten_times_per_second() {
     let fleet = Fleet::new(1, MS / 10);
     let turns = fleet.keep_busy(32, |redlock| redlock.lock("r"));
     fleet.sim.advance(SECOND);
     let node = &fleet.nodes()[0];
     let notifications = fleet
         .sim
-        .block_on(node.subscribe_to(&name(), None))
+        .block_on(node.subscribe_to(&resource(), None))
         .unwrap();
     turns.take();
     node.reset_calls();
-    let heard = notifications.take_until(fleet.sim.sleep(SECOND)).count();
-    let heard = fleet.sim.block_on(heard);
+    let received = notifications.take_until(fleet.sim.sleep(SECOND)).count();
+    let received = fleet.sim.block_on(received);
     let turns = turns.len() as u64;
     let attempts = node.calls().acquire;
-    assert!((9..=10).contains(&heard), "{heard} notifications");
-    // A first attempt, one that stores the ticket, and the claim.
+    assert!((9..=10).contains(&received), "{received} notifications");
+    // Each turn takes three attempts: the initial one, one to store the ticket, and the claim.
     assert!(
         turns > 400 && attempts < turns * 7 / 2,
         "{attempts} attempts for {turns} turns"
@@ -100,7 +101,7 @@ fn a_busy_lock_wakes_each_waiter_about_ten_times_a_second() {
 }
 
 #[test]
-fn a_dead_waiter_is_noticed_if_its_turn_comes_during_a_throttle_interval() {
+fn dead_waiter_is_skipped_during_throttle_interval() {
     let fleet = Fleet::new(3, MS / 10);
     let guard = fleet.acquire(fleet.process().lock("r"));
     let mut first = fleet.process().lock("r").into_future();
@@ -109,38 +110,38 @@ fn a_dead_waiter_is_noticed_if_its_turn_comes_during_a_throttle_interval() {
     fleet.poll_for(5 * MS, &mut dead);
     drop(guard);
     let guard = fleet.sim.block_on(first).unwrap();
-    // This waiter has missed the notification that began the throttle interval.
+    // This waiter missed the notification that started the throttle interval.
     let mut last = fleet.process().lock("r").into_future();
     fleet.poll_for(5 * MS, &mut last);
     drop(guard);
-    let took = fleet.time(last.map(|guard| drop(guard.unwrap())));
-    assert!(took < 210 * MS, "the lock was idle for {took:?}");
+    let elapsed = fleet.time(last.map(|guard| drop(guard.unwrap())));
+    assert!(elapsed < 210 * MS, "the lock was idle for {elapsed:?}");
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_waiter_that_polls_is_served_beside_waiters_that_are_notified() {
+fn notified_waiters_do_not_starve_polling_waiter() {
     for nodes in [1, 3] {
         let fleet = Fleet::new(nodes, MS / 10);
         fleet.keep_busy(8, |redlock| redlock.lock("r"));
         let lock = fleet.polling().build().unwrap().lock("r");
         for _ in 0..5 {
             fleet.sim.advance(50 * MS);
-            let took = fleet.time(lock.run(async |_| ()).map(Result::unwrap));
-            assert!(took < 2200 * MS, "{took:?}");
+            let elapsed = fleet.time(lock.run(async |_| ()).map(Result::unwrap));
+            assert!(elapsed < 2200 * MS, "{elapsed:?}");
         }
     }
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_fleet_that_polls_keeps_most_of_the_rate_of_a_race() {
+fn polling_with_queue_keeps_most_of_racing_throughput() {
     for (processes, hold) in [(4, 2 * MS), (32, 2 * MS), (4, 50 * MS), (32, 50 * MS)] {
-        let [race, queue] = [Lock::without_queue, |lock| lock].map(|settings| {
+        let [race, queue] = [Lock::without_queue, |lock| lock].map(|configure| {
             let fleet = Fleet::new(1, MS / 10);
             let turns = Log::default();
             for _ in 0..processes {
-                let lock = settings(fleet.polling().build().unwrap().lock("r"));
+                let lock = configure(fleet.polling().build().unwrap().lock("r"));
                 let sim = fleet.sim.clone();
                 let turns = turns.clone();
                 fleet.spawn(async move {
@@ -153,16 +154,16 @@ fn a_fleet_that_polls_keeps_most_of_the_rate_of_a_race() {
             fleet.sim.advance(10 * SECOND);
             (turns.len(), fleet.nodes()[0].calls().acquire)
         });
-        let found =
-            format!("{processes} × {hold:?}: turns and attempts {queue:?}, in a race {race:?}");
-        println!("{found}");
-        assert!(queue.0 * 10 >= race.0 * 8, "{found}");
-        // Always polling at the shortest delay would mean 133 refusals per second. The schedule
-        // must stay below that, and back off further when the lock is held for longer.
+        let summary =
+            format!("{processes} × {hold:?}: (turns, attempts) {queue:?} queued, {race:?} racing");
+        println!("{summary}");
+        assert!(queue.0 * 10 >= race.0 * 8, "{summary}");
+        // Always polling at the shortest delay would mean 133 refusals per second. Each waiter must
+        // stay below that, and back off further when the lock is held for longer.
         let limit = if hold < 10 * MS { 120 } else { 60 };
         let refusals = queue.1 - queue.0 as u64;
-        let per_process_and_second = refusals / processes / 10;
-        assert!(per_process_and_second <= limit, "{found}");
+        let refusal_rate = refusals / processes / 10;
+        assert!(refusal_rate <= limit, "{summary}");
     }
 }
 
@@ -173,22 +174,22 @@ fn newcomers_do_not_starve_polling_waiters_without_a_queue() {
     let end = fleet.sim.now().saturating_add(300 * SECOND);
     let client = async |_| {
         let redlock = fleet.polling().without_queue().build().unwrap();
-        let mut longest_wait = Duration::ZERO;
+        let mut max_wait = Duration::ZERO;
         while fleet.sim.now() < end {
             let start = fleet.sim.now();
             let guard = redlock.lock("r").await.unwrap();
-            longest_wait = longest_wait.max(fleet.sim.now().duration_since(start));
+            max_wait = max_wait.max(fleet.sim.now().duration_since(start));
             fleet.sim.sleep(200 * MS).await;
             guard.release().await;
             // Return as a newcomer while the next client holds the lock.
             let delay = fleet.sim.random().between(10 * MS, 100 * MS);
             fleet.sim.sleep(delay).await;
         }
-        longest_wait
+        max_wait
     };
     let waits = fleet.sim.block_on(join_all((0..8).map(client)));
-    let longest = waits.into_iter().max().unwrap();
-    assert!(longest < 30 * SECOND, "a waiter starved for {longest:?}");
+    let max_wait = waits.into_iter().max().unwrap();
+    assert!(max_wait < 30 * SECOND, "a waiter starved for {max_wait:?}");
 }
 
 #[test]
@@ -214,25 +215,29 @@ fn polling_waiter_without_a_queue_backs_off_once_the_lock_stops_changing_hands()
 }
 
 #[test]
-fn a_follower_that_polls_keeps_to_its_retry_policy() {
+fn polling_follower_respects_retry_policy() {
     let fleet = Fleet::new(1, MS);
     let _guard = fleet.acquire(fleet.process().lock("r"));
     let retry = Retry::fixed(60 * SECOND).jitter(0.0).unwrap();
     let follower = fleet.polling().retry(retry).build().unwrap();
     fleet.nodes()[0].reset_calls();
     fleet.poll_for(600 * SECOND, &mut follower.lock("r").into_future());
-    // It also tries when the holder's key would have expired.
+    // The follower also retries whenever the holder's key would have expired.
     let attempts = fleet.nodes()[0].calls().acquire;
     assert!(attempts <= 90, "{attempts} attempts");
-    assert_eq!(fleet.nodes()[0].calls().leave_queue, 0, "it took no ticket");
+    assert_eq!(
+        fleet.nodes()[0].calls().leave_queue,
+        0,
+        "the follower should not have queued"
+    );
 }
 
 #[test]
-fn a_leader_that_steps_down_is_followed_by_a_distant_candidate() {
+fn high_latency_candidate_takes_over_when_leader_steps_down() {
     let fleet = Fleet::new(3, MS / 10);
     let terms = Log::default();
-    for distance in [Duration::ZERO, 5 * MS] {
-        let election = fleet.builder(distance).build().unwrap().leader("l");
+    for extra_latency in [Duration::ZERO, 5 * MS] {
+        let election = fleet.builder(extra_latency).build().unwrap().leader("l");
         let sim = fleet.sim.clone();
         let terms = terms.clone();
         fleet.spawn(async move {
@@ -240,8 +245,8 @@ fn a_leader_that_steps_down_is_followed_by_a_distant_candidate() {
                 let sim = sim.clone();
                 let terms = terms.clone();
                 let lead = async move |_| {
-                    terms.add(distance);
-                    // Longer than the pause after which the other candidate takes part again.
+                    terms.add(extra_latency);
+                    // Lead for longer than the other candidate waits before campaigning again.
                     sim.sleep(2 * SECOND).await;
                 };
                 election.run(lead).await.unwrap();
@@ -257,24 +262,24 @@ fn a_leader_that_steps_down_is_followed_by_a_distant_candidate() {
 }
 
 #[test]
-fn a_call_that_is_dropped_after_its_grant_wakes_waiters() {
+fn call_cancelled_after_grant_wakes_waiters() {
     let fleet = Fleet::new(3, MS);
-    let distant = fleet.builder(20 * MS).build().unwrap();
-    let mut call = distant.lock("r").into_future();
+    let high_latency = fleet.builder(20 * MS).build().unwrap();
+    let mut call = high_latency.lock("r").into_future();
     assert!((&mut call).now_or_never().is_none());
     fleet.sim.advance(22 * MS);
     assert!(
         fleet.nodes().iter().all(|node| node.keys().len() == 1),
-        "the nodes have granted it"
+        "every node should have granted the lock"
     );
     let waiter = fleet.process().lock("r").into_future();
     let cancel = fleet.sim.sleep(10 * MS).map(|()| drop(call));
-    let took = fleet.time(async { drop(futures::join!(waiter, cancel).0.unwrap()) });
-    assert!(took < 50 * MS, "{took:?}");
+    let elapsed = fleet.time(async { drop(futures::join!(waiter, cancel).0.unwrap()) });
+    assert!(elapsed < 50 * MS, "{elapsed:?}");
 }
 
 #[test]
-fn tasks_get_permits_in_the_order_of_their_calls() {
+fn tasks_acquire_permits_in_fifo_order() {
     for (permits, held) in [(1, 0), (1, 1), (2, 0), (2, 2)] {
         let fleet = Fleet::new(3, MS);
         let other = fleet.process().semaphore("s", permits);
@@ -299,19 +304,20 @@ fn tasks_get_permits_in_the_order_of_their_calls() {
 }
 
 #[test]
-fn a_hanging_node_does_not_delay_a_new_client_of_a_busy_semaphore() {
+fn unresponsive_node_does_not_delay_new_client_of_contended_semaphore() {
     let fleet = Fleet::new(3, MS);
     let mut guards = fleet
         .sim
         .block_on(fleet.process().semaphore("s", 3).acquire_many(3))
         .unwrap();
-    // The two other nodes disagree about this permit.
+    // Make the two responsive nodes disagree about this permit.
     fleet.nodes()[0].evict(guards[0].resource());
     fleet.nodes()[2].hang();
     let semaphore = fleet.process().semaphore("s", 3);
     let release = fleet.sim.sleep(MS).map(|()| drop(guards.pop()));
-    let took = fleet.time(async { drop(futures::join!(semaphore.acquire(), release).0.unwrap()) });
-    assert!(took < 150 * MS, "{took:?}");
+    let elapsed =
+        fleet.time(async { drop(futures::join!(semaphore.acquire(), release).0.unwrap()) });
+    assert!(elapsed < 150 * MS, "{elapsed:?}");
 }
 
 #[test]
@@ -334,7 +340,7 @@ fn semaphores_reader_writer_locks_and_plain_locks_share_no_keys() {
 }
 
 #[test]
-fn a_waiter_whose_ticket_was_lost_gets_the_lock() {
+fn waiter_acquires_after_losing_its_ticket() {
     let fleet = Fleet::new(3, MS / 10);
     let guard = fleet.acquire(fleet.process().lock("r"));
     let mut waiter = fleet
@@ -347,16 +353,16 @@ fn a_waiter_whose_ticket_was_lost_gets_the_lock() {
     fleet
         .nodes()
         .iter()
-        .for_each(|node| node.clear_queue(&name()));
+        .for_each(|node| node.clear_queue(&resource()));
     fleet.keep_busy(4, |redlock| redlock.lock("r"));
     fleet.poll_for(100 * MS, &mut waiter);
     drop(guard);
-    let took = fleet.time(waiter.map(|guard| drop(guard.unwrap())));
-    assert!(took < 200 * MS, "{took:?}");
+    let elapsed = fleet.time(waiter.map(|guard| drop(guard.unwrap())));
+    assert!(elapsed < 200 * MS, "{elapsed:?}");
 }
 
 #[test]
-fn waiters_that_die_together_cost_two_reservations() {
+fn waiters_crashing_together_cost_only_two_reservations() {
     let fleet = Fleet::new(3, MS / 10);
     let guard = fleet.acquire(fleet.process().lock("r"));
     let clients: Vec<SimClient> = (0..200).map(|_| fleet.sim.client()).collect();
@@ -376,46 +382,46 @@ fn waiters_that_die_together_cost_two_reservations() {
         .for_each(|client| client.freeze(3600 * SECOND));
     let mut waiter = fleet.process().lock("r").into_future();
     fleet.poll_for(10 * MS, &mut waiter);
-    assert_eq!(fleet.nodes()[0].queue(&name()).len(), 201);
+    assert_eq!(fleet.nodes()[0].queue(&resource()).len(), 201);
     drop(guard);
-    let took = fleet.time(waiter.map(|guard| drop(guard.unwrap())));
-    assert!(took < 210 * MS, "{took:?}");
+    let elapsed = fleet.time(waiter.map(|guard| drop(guard.unwrap())));
+    assert!(elapsed < 210 * MS, "{elapsed:?}");
     assert!(
         fleet
             .nodes()
             .iter()
-            .all(|node| node.queue(&name()).is_empty())
+            .all(|node| node.queue(&resource()).is_empty())
     );
 }
 
 #[test]
-fn a_waiter_does_not_wake_itself_on_a_node_that_the_holder_lacks() {
+fn waiter_does_not_wake_itself_on_node_missing_holder_key() {
     let fleet = Fleet::new(3, MS / 10);
     let guard = fleet.acquire(fleet.process().lock("r"));
-    fleet.nodes()[0].evict(&name());
+    fleet.nodes()[0].evict(&resource());
     fleet.nodes()[1].reset_calls();
     fleet.poll_for(15 * SECOND, &mut fleet.process().lock("r").into_future());
     let attempts = fleet.nodes()[1].calls().acquire;
     assert!(attempts <= 5, "{attempts} attempts");
     assert!(
         fleet.nodes()[0]
-            .key_expiry(&name(), guard.token())
+            .key_expiry(&resource(), guard.token())
             .is_some(),
-        "the key is restored"
+        "the holder's key should have been restored"
     );
 }
 
 #[test]
-fn a_winner_removes_its_ticket_from_a_node_that_refused_it() {
+fn winner_removes_ticket_from_node_that_refused_it() {
     let fleet = Fleet::new(3, MS / 10);
-    let alone = Redlock::builder()
+    let single_node = Redlock::builder()
         .node(fleet.nodes()[0].clone())
         .random(redlock_testkit::SimRandom::new(u64::MAX))
         .runtime(fleet.sim.to_runtime());
-    let _blocks_one_node = fleet.acquire(alone.build().unwrap().lock("r"));
+    let _blocks_one_node = fleet.acquire(single_node.build().unwrap().lock("r"));
     let turns = fleet.keep_busy(8, |redlock| redlock.lock("r"));
     fleet.sim.advance(2 * SECOND);
-    let tickets = fleet.nodes()[0].queue(&name()).len();
+    let tickets = fleet.nodes()[0].queue(&resource()).len();
     assert!(
         turns.len() > 500 && tickets <= 8,
         "{} turns, {tickets} tickets",
@@ -424,21 +430,21 @@ fn a_winner_removes_its_ticket_from_a_node_that_refused_it() {
 }
 
 #[test]
-fn a_waiter_for_several_resources_gets_its_turn_among_waiters_for_single_ones() {
+fn single_lock_waiters_do_not_starve_multi_lock_waiter() {
     let fleet = Fleet::new(3, MS / 10);
     fleet.keep_busy(3, |redlock| redlock.lock("a"));
     fleet.keep_busy(3, |redlock| redlock.lock("b"));
     let both = fleet.process().lock_all(["a", "b"]);
     for _ in 0..20 {
         fleet.sim.advance(17 * MS);
-        let took = fleet.time(both.run(async |_| ()).map(Result::unwrap));
-        assert!(took < 20 * MS, "{took:?}");
+        let elapsed = fleet.time(both.run(async |_| ()).map(Result::unwrap));
+        assert!(elapsed < 20 * MS, "{elapsed:?}");
     }
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_waiter_that_is_blocked_by_one_resource_does_not_slow_down_the_other() {
+fn blocked_multi_lock_waiter_does_not_slow_its_other_resource() {
     let fleet = Fleet::new(3, MS / 10);
     let _guard = fleet.acquire(fleet.process().lock("b"));
     let turns = fleet.keep_busy(4, |redlock| redlock.lock("a"));
@@ -449,10 +455,10 @@ fn a_waiter_that_is_blocked_by_one_resource_does_not_slow_down_the_other() {
     assert!(turns.len() > 700, "{} turns", turns.len());
 }
 
-/// One caller for each batch at the gate would be about 130 a second.
+/// If the gate served only one caller per batch, throughput would be about 130 calls per second.
 #[test]
 #[ignore = "slow"]
-fn a_semaphore_recovers_from_a_burst_while_calls_keep_coming() {
+fn semaphore_recovers_from_burst_under_sustained_load() {
     let fleet = Fleet::new(3, MS);
     let served = Log::default();
     let semaphores = [(); 2].map(|()| fleet.process().semaphore("s", 32));
@@ -469,16 +475,20 @@ fn a_semaphore_recovers_from_a_burst_while_calls_keep_coming() {
             .sim
             .advance(if number < 100 { Duration::ZERO } else { 2 * MS });
     }
-    assert!(served.len() > 1080, "{} of 1100 calls", served.len());
+    assert!(
+        served.len() > 1080,
+        "only {} of 1100 calls were served",
+        served.len()
+    );
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_writer_gets_its_turn_among_more_readers_than_there_are_permits() {
+fn writer_does_not_starve_when_readers_outnumber_permits() {
     let fleet = Fleet::new(1, MS / 10);
     for number in 0..40 {
-        let distance = if number == 39 { 5 * MS } else { Duration::ZERO };
-        let lock = fleet.builder(distance).build().unwrap().rw_lock("r");
+        let extra_latency = if number == 39 { 5 * MS } else { Duration::ZERO };
+        let lock = fleet.builder(extra_latency).build().unwrap().rw_lock("r");
         let sim = fleet.sim.clone();
         fleet.spawn(async move {
             loop {
@@ -490,29 +500,29 @@ fn a_writer_gets_its_turn_among_more_readers_than_there_are_permits() {
     let writer = fleet.process().rw_lock("r");
     for _ in 0..3 {
         fleet.sim.advance(300 * MS);
-        let took = fleet.time(writer.write().map(|guard| drop(guard.unwrap())));
-        assert!(took < 500 * MS, "{took:?}");
+        let elapsed = fleet.time(writer.write().map(|guard| drop(guard.unwrap())));
+        assert!(elapsed < 500 * MS, "{elapsed:?}");
     }
 }
 
 #[test]
-fn collected_permits_expire_if_their_future_is_no_longer_polled() {
+fn permits_collected_by_unpolled_future_expire() {
     let fleet = Fleet::new(3, MS);
-    let here = fleet.process().semaphore("s", 2);
-    let there = fleet.process().semaphore("s", 2);
-    let _held = fleet.sim.block_on(there.acquire()).unwrap();
-    let mut idle = here.acquire_many(2).boxed();
+    let local = fleet.process().semaphore("s", 2);
+    let remote = fleet.process().semaphore("s", 2);
+    let _held = fleet.sim.block_on(remote.acquire()).unwrap();
+    let mut idle = local.acquire_many(2).boxed();
     fleet.poll_for(30 * SECOND, &mut idle);
     assert!(
-        fleet.sim.block_on(there.try_acquire()).unwrap().is_none(),
-        "it keeps its permit"
+        fleet.sim.block_on(remote.try_acquire()).unwrap().is_none(),
+        "the future should keep its permit while it is polled"
     );
-    let took = fleet.time(there.acquire().map(|guard| drop(guard.unwrap())));
-    assert!(took <= 10 * SECOND, "{took:?}");
+    let elapsed = fleet.time(remote.acquire().map(|guard| drop(guard.unwrap())));
+    assert!(elapsed <= 10 * SECOND, "{elapsed:?}");
 }
 
 #[test]
-fn timeouts_of_readers_behind_a_writer_do_not_blame_the_nodes() {
+fn reader_timeouts_behind_writer_do_not_blame_nodes() {
     let fleet = Fleet::new(3, MS);
     let _writing = fleet
         .sim
@@ -536,7 +546,7 @@ fn waiters_without_a_queue_leave_no_reservations() {
     for _ in 0..1000 {
         fleet.sim.advance(MS);
         let has_queue = |node: &MemoryNode| {
-            node.reservation(&name()).is_some() || !node.queue(&name()).is_empty()
+            node.reservation(&resource()).is_some() || !node.queue(&resource()).is_empty()
         };
         assert!(!fleet.nodes().iter().any(has_queue));
     }
@@ -544,7 +554,7 @@ fn waiters_without_a_queue_leave_no_reservations() {
 }
 
 #[test]
-fn an_inspection_counts_waiting_processes_and_a_reservation_has_no_holder() {
+fn inspect_counts_waiters_and_reports_reservation_without_holder() {
     let fleet = Fleet::new(3, MS);
     let redlock = fleet.process();
     let guard = fleet.acquire(redlock.lock("r"));
@@ -574,20 +584,20 @@ fn an_inspection_counts_waiting_processes_and_a_reservation_has_no_holder() {
 }
 
 #[test]
-fn a_future_that_is_no_longer_polled_at_a_gate_delays_others_by_one_ttl_at_most() {
+fn unpolled_future_at_gate_delays_others_by_at_most_one_ttl() {
     let fleet = Fleet::new(3, MS);
-    let here = fleet.process().semaphore("s", 2);
-    let there = fleet.process().semaphore("s", 2);
-    for next in [&here, &there] {
-        let guards = fleet.sim.block_on(there.acquire_many(2)).unwrap();
-        let mut idle = here.acquire().boxed();
+    let local = fleet.process().semaphore("s", 2);
+    let remote = fleet.process().semaphore("s", 2);
+    for next in [&local, &remote] {
+        let guards = fleet.sim.block_on(remote.acquire_many(2)).unwrap();
+        let mut idle = local.acquire().boxed();
         fleet.poll_for(SECOND, &mut idle);
         drop(guards);
-        let took = fleet.time(next.acquire().map(|guard| drop(guard.unwrap())));
-        assert!(took <= 10 * SECOND, "{took:?}");
+        let elapsed = fleet.time(next.acquire().map(|guard| drop(guard.unwrap())));
+        assert!(elapsed <= 10 * SECOND, "{elapsed:?}");
     }
 }
 
-fn name() -> Resource {
+fn resource() -> Resource {
     Resource::new("r").unwrap()
 }

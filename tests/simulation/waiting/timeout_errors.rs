@@ -1,4 +1,5 @@
-//! Errors and inspections show which process holds a lock, and since when.
+//! Verifies in the simulator that timeout errors report who holds the lock and for how long, and
+//! that anonymous clients don't store this information.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use crate::harness::{Fleet, MS, SECOND};
 
 #[test]
 #[ignore = "slow"]
-fn a_timeout_names_the_holder_in_this_process_or_another() {
+fn timeout_names_local_or_remote_holder() {
     let fleet = Fleet::new(3, MS);
     let holder = fleet.process();
     let _guard = fleet.acquire(holder.lock("r").ttl(3600 * SECOND));
@@ -23,7 +24,7 @@ fn a_timeout_names_the_holder_in_this_process_or_another() {
 }
 
 #[test]
-fn the_timeout_of_a_reader_names_the_writer() {
+fn reader_timeout_names_writer() {
     let fleet = Fleet::new(3, MS);
     let _writer = fleet.sim.block_on(fleet.process().rw_lock("r").write());
     let reader = fleet.process().rw_lock("r").timeout(SECOND);
@@ -35,7 +36,7 @@ fn the_timeout_of_a_reader_names_the_writer() {
 }
 
 #[test]
-fn a_timeout_does_not_name_a_former_holder() {
+fn timeout_does_not_name_previous_holder() {
     let fleet = Fleet::new(3, MS);
     let first = fleet.acquire(fleet.process().lock("r").owner("first"));
     let mut second = fleet.process().lock("r").into_future();
@@ -52,13 +53,13 @@ fn a_timeout_does_not_name_a_former_holder() {
 }
 
 #[test]
-fn an_anonymous_client_stores_only_random_digits_and_its_label() {
+fn anonymous_token_has_expected_length_and_label() {
     let fleet = Fleet::new(1, MS);
     let redlock = fleet.builder(Duration::ZERO).anonymous().build().unwrap();
     assert_eq!(
         fleet.acquire(redlock.lock("a")).token().as_bytes().len(),
         40
     );
-    let labelled = fleet.acquire(redlock.lock("b").owner("me"));
-    assert_eq!(&labelled.token().as_bytes()[40..], b"@me");
+    let labeled = fleet.acquire(redlock.lock("b").owner("me"));
+    assert_eq!(&labeled.token().as_bytes()[40..], b"@me");
 }

@@ -1,4 +1,4 @@
-//! One type of node for the connections of all client libraries.
+//! A single node type that works with either Redis client library.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use redlocks::{
     redis_rs::RedisConnection,
 };
 
-/// A node that behaves like a `RedisNode` or a `FredNode`, whichever it was created as.
+/// A node that behaves like either a `RedisNode` or a `FredNode`, depending on how it was created.
 pub type AnyNode = Node<AnyConnection>;
 
 /// Creates a node from anything that `RedisNode::new` or `FredNode::new` accepts.
@@ -22,12 +22,12 @@ pub fn any_node<C: Connection + Into<AnyConnection>>(client: impl IntoConnector<
     Node::new(connector).unwrap()
 }
 
-/// A connection of either client library.
+/// A connection from either client library.
 #[derive(Clone, Debug)]
 pub enum AnyConnection {
-    /// A connection of the `redis` crate.
+    /// A `redis` connection.
     RedisRs(RedisConnection),
-    /// A connection of the `fred` crate.
+    /// A `fred` connection.
     Fred(FredConnection),
 }
 

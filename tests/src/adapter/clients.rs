@@ -1,4 +1,4 @@
-//! The settings of each client library for a test server.
+//! Configures each client library to connect to a test server.
 
 use std::{fs, path::Path};
 
@@ -13,7 +13,7 @@ use rustls::{
 use super::install_crypto_provider;
 use crate::server::Server;
 
-/// A client of the `redis` crate that trusts the certificate of the server.
+/// Creates a `redis` client that trusts the server's certificate.
 #[must_use]
 pub fn redis_client(server: &Server) -> Client {
     let Some(certificate) = server.certificate() else {
@@ -27,18 +27,18 @@ pub fn redis_client(server: &Server) -> Client {
     Client::build_with_tls(server.url(), certificates).unwrap()
 }
 
-/// A configuration of `fred` that trusts the certificate of the server. It has no password.
+/// Creates a `fred` configuration that trusts the server's certificate. No password is set.
 #[must_use]
 pub fn fred_config(server: &Server) -> Config {
     Config {
         server: ServerConfig::new_centralized("127.0.0.1", server.port()),
-        tls: server.certificate().map(|path| trusting(path).into()),
+        tls: server.certificate().map(|path| tls_connector(path).into()),
         ..Config::default()
     }
 }
 
 #[allow(deprecated, reason = "ring builds faster")]
-fn trusting(certificate: &Path) -> TlsConnector {
+fn tls_connector(certificate: &Path) -> TlsConnector {
     let mut trusted = RootCertStore::empty();
     let certificate = CertificateDer::from_pem_file(certificate).unwrap();
     trusted.add(certificate).unwrap();

@@ -1,3 +1,5 @@
+//! Implements [`BackendServer`] for Kubernetes.
+
 use serde_json::json;
 
 use super::{BackendServer, record_key};
@@ -27,8 +29,8 @@ impl BackendServer for Kubernetes {
         Self::connections(self)
     }
 
-    fn stop(&mut self) {
-        Self::stop(self);
+    fn suspend(&mut self) {
+        Self::suspend(self);
     }
 
     fn resume(&mut self) {
@@ -48,7 +50,7 @@ impl BackendServer for Kubernetes {
         Ok(self.url_for(name))
     }
 
-    /// A record in an unknown format. `tests/kubernetes` has a Lease without our label.
+    /// Writes a record in an unknown format. `tests/kubernetes` covers Leases that lack our label.
     fn put_unrelated_data(&self, store: &str, lock: &str) -> Result<(), ServerError> {
         let key = record_key(lock);
         let metadata = json!({

@@ -1,6 +1,8 @@
+//! Implements [`BackendServer`] for MariaDB and MySQL.
+
 use super::{BackendServer, PASSWORD};
 use crate::{
-    mysql::{MySql, key_of},
+    mysql::{MySql, key_literal},
     server::ServerError,
 };
 
@@ -25,8 +27,8 @@ impl BackendServer for MySql {
         Ok(Self::connections(self)?.len())
     }
 
-    fn stop(&mut self) {
-        Self::stop(self);
+    fn suspend(&mut self) {
+        Self::suspend(self);
     }
 
     fn resume(&mut self) {
@@ -51,7 +53,7 @@ impl BackendServer for MySql {
 
     fn put_unrelated_data(&self, store: &str, lock: &str) -> Result<(), ServerError> {
         let columns = "id VARBINARY(64) PRIMARY KEY, data LONGBLOB, keep_until BIGINT";
-        let row = format!("{}, 'foreign', {}", key_of(lock), i64::MAX);
+        let row = format!("{}, 'foreign', {}", key_literal(lock), i64::MAX);
         self.sql(&format!(
             "CREATE TABLE IF NOT EXISTS {store} ({columns}); INSERT INTO {store} VALUES ({row})"
         ))?;
@@ -61,7 +63,7 @@ impl BackendServer for MySql {
     fn read_unrelated_data(&self, store: &str, lock: &str) -> Result<String, ServerError> {
         self.sql(&format!(
             "SELECT * FROM {store} WHERE id = {}",
-            key_of(lock)
+            key_literal(lock)
         ))
     }
 }

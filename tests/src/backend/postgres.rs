@@ -1,3 +1,5 @@
+//! Implements [`BackendServer`] for PostgreSQL.
+
 use super::{BackendServer, PASSWORD};
 use crate::{
     postgres::{APPLICATION, Postgres},
@@ -26,8 +28,8 @@ impl BackendServer for Postgres {
         Self::connections(self)
     }
 
-    fn stop(&mut self) {
-        Self::stop(self);
+    fn suspend(&mut self) {
+        Self::suspend(self);
     }
 
     fn resume(&mut self) {

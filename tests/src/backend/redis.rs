@@ -1,3 +1,5 @@
+//! Implements [`BackendServer`] for Redis.
+
 use super::{BackendServer, PASSWORD};
 use crate::server::{Options, Server, ServerError};
 
@@ -18,8 +20,8 @@ impl BackendServer for Server {
         Ok(Self::connections(self)?.len())
     }
 
-    fn stop(&mut self) {
-        Self::stop(self);
+    fn suspend(&mut self) {
+        Self::suspend(self);
     }
 
     fn resume(&mut self) {

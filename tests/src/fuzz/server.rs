@@ -1,4 +1,4 @@
-//! A Redis node without a network. A function chooses the answers.
+//! An in-process fake Redis node whose replies come from a closure.
 
 use std::{
     future::pending,
@@ -14,16 +14,16 @@ use redlock_redis::{
 };
 
 pub(super) type FakeNode = Node<FakeClient>;
-pub(super) type Answer = Result<Value, ClientError>;
-type AnswerFn = dyn FnMut(&Command<'_>) -> Answer + Send;
+pub(super) type Reply = Result<Value, ClientError>;
+type ReplyFn = dyn FnMut(&Command<'_>) -> Reply + Send;
 
-/// Subscribers receive one of the messages each millisecond.
+/// Creates a fake node that delivers `messages` to subscribers, one per millisecond.
 pub(super) fn fake_node(
     messages: Vec<Vec<u8>>,
-    answer: impl FnMut(&Command<'_>) -> Answer + Send + 'static,
+    reply: impl FnMut(&Command<'_>) -> Reply + Send + 'static,
 ) -> FakeNode {
     let client = FakeClient {
-        answer: Arc::new(Mutex::new(answer)),
+        reply: Arc::new(Mutex::new(reply)),
         messages,
     };
     let connector: SharedConnector<FakeClient> = Arc::new(client);
@@ -32,7 +32,7 @@ pub(super) fn fake_node(
 
 #[derive(Clone)]
 pub(super) struct FakeClient {
-    answer: Arc<Mutex<AnswerFn>>,
+    reply: Arc<Mutex<ReplyFn>>,
     messages: Vec<Vec<u8>>,
 }
 
@@ -63,12 +63,12 @@ impl Connector<Self> for FakeClient {
 }
 
 impl Connection for FakeClient {
-    async fn send(&self, command: &Command<'_>) -> Answer {
+    async fn send(&self, command: &Command<'_>) -> Reply {
         let loads_script = command.name() == "SCRIPT" || command.routing_key() == "redlocks:check";
         if loads_script {
             return Ok(Value::Nil);
         }
-        self.answer.lock().unwrap()(command)
+        self.reply.lock().unwrap()(command)
     }
 }
 

@@ -1,35 +1,35 @@
-//! The violations that a history can show: [`Anomaly`].
+//! The safety violations that the history checker reports.
 
 use std::{fmt, sync::Arc};
 
 use redlock_core::{Moment, Resource};
 
-/// Something in a [`History`](super::History) that a correct lock does not allow.
+/// A safety violation found in a [`History`](super::History).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Anomaly {
-    /// Two clients held one resource at the same time.
+    /// Two clients held the same resource at the same time, violating mutual exclusion.
     Overlap {
-        /// The resource that both held.
+        /// The locked resource.
         resource: Resource,
         /// The client that held it first.
         first: Arc<str>,
-        /// The client that acquired it meanwhile.
+        /// The client that acquired it while it was still held.
         second: Arc<str>,
         /// A moment at which both held it.
         at: Moment,
     },
-    /// Two clients read the same number and both wrote the next one, so one update is lost.
+    /// Two clients read the same counter value and both incremented it, losing one update.
     LostUpdate {
         /// The locked resource, which protects the counter.
         resource: Resource,
-        /// The number that both read.
+        /// The value that both clients read.
         read: u64,
         /// The clients.
         clients: [Arc<str>; 2],
     },
-    /// Two clients got the same fencing token.
-    FenceTwice {
+    /// Two clients were issued the same fencing token.
+    DuplicateFence {
         /// The locked resource.
         resource: Resource,
         /// The fencing token.
@@ -37,38 +37,38 @@ pub enum Anomaly {
         /// The clients.
         clients: [Arc<str>; 2],
     },
-    /// The fencing token of a later hold is not larger.
+    /// The fencing token didn't increase from one hold to a later one.
     FenceOrder {
         /// The locked resource.
         resource: Resource,
-        /// The fencing token of the earlier hold.
+        /// The earlier hold's fencing token.
         earlier: u64,
-        /// The fencing token of the later hold.
+        /// The later hold's fencing token.
         later: u64,
     },
-    /// A protected resource accepted a write after one with a larger fencing token.
+    /// A protected resource accepted a write with a stale fencing token.
     StaleWrite {
         /// The client.
         client: Arc<str>,
         /// The protected resource.
         resource: Resource,
-        /// The largest fencing token of the earlier writes.
+        /// The highest fencing token accepted before this write.
         seen: u64,
-        /// The fencing token of this write.
+        /// The write's fencing token.
         fence: u64,
     },
-    /// A protected resource rejected a write, although no write had a larger fencing token.
+    /// A protected resource rejected a write whose fencing token wasn't stale.
     WronglyRefused {
         /// The client.
         client: Arc<str>,
         /// The protected resource.
         resource: Resource,
-        /// The fencing token of the write.
+        /// The write's fencing token.
         fence: u64,
     },
     /// A key still exists after all clients have finished.
     Orphan {
-        /// The label of the node with the key.
+        /// The node's label.
         node: Arc<str>,
         /// The locked resource.
         resource: Resource,
@@ -94,10 +94,10 @@ impl fmt::Display for Anomaly {
             } => {
                 write!(
                     f,
-                    "{one} and {other} both read {read} under {resource:?} and wrote the next"
+                    "{one} and {other} both incremented {read} while holding {resource:?}"
                 )
             }
-            Self::FenceTwice {
+            Self::DuplicateFence {
                 resource,
                 fence,
                 clients: [one, other],
@@ -112,10 +112,7 @@ impl fmt::Display for Anomaly {
                 earlier,
                 later,
             } => {
-                write!(
-                    f,
-                    "the fence of {resource:?} was {earlier}, and later {later}"
-                )
+                write!(f, "fence for {resource:?} went from {earlier} to {later}")
             }
             Self::StaleWrite {
                 client,
@@ -125,7 +122,7 @@ impl fmt::Display for Anomaly {
             } => {
                 write!(
                     f,
-                    "{resource:?} accepted fence {fence} of {client} after fence {seen}"
+                    "{resource:?} accepted fence {fence} from {client} after fence {seen}"
                 )
             }
             Self::WronglyRefused {
@@ -135,11 +132,11 @@ impl fmt::Display for Anomaly {
             } => {
                 write!(
                     f,
-                    "{resource:?} rejected fence {fence} of {client}, which was the newest"
+                    "{resource:?} rejected fence {fence} from {client}, which was not stale"
                 )
             }
             Self::Orphan { node, resource } => {
-                write!(f, "{node} still has a key of {resource:?}")
+                write!(f, "{node} still has a key for {resource:?}")
             }
         }
     }

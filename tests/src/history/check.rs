@@ -33,16 +33,15 @@ pub(super) fn check(events: &Events) -> Vec<Anomaly> {
     anomalies
 }
 
-fn by_resource<T>(events: &[T], of: fn(&T) -> &Resource) -> BTreeMap<&Resource, Vec<&T>> {
-    let mut sorted: BTreeMap<&Resource, Vec<&T>> = BTreeMap::new();
+fn by_resource<T>(events: &[T], key: fn(&T) -> &Resource) -> BTreeMap<&Resource, Vec<&T>> {
+    let mut groups: BTreeMap<&Resource, Vec<&T>> = BTreeMap::new();
     for event in events {
-        sorted.entry(of(event)).or_default().push(event);
+        groups.entry(key(event)).or_default().push(event);
     }
-    sorted
+    groups
 }
 
-/// Holds include their first and last moment, so two holds also overlap if they have only one
-/// moment in common.
+/// Reports overlapping holds. Intervals are inclusive, so sharing a single instant counts.
 fn check_overlaps(holds: &[&Hold], anomalies: &mut Vec<Anomaly>) {
     let mut holds = holds.to_vec();
     holds.sort_by_key(|hold| hold.from);
@@ -64,8 +63,8 @@ fn check_overlaps(holds: &[&Hold], anomalies: &mut Vec<Anomaly>) {
     }
 }
 
-/// The fence of each hold must be larger than those of all holds that ended before it began.
-/// Overlapping holds have no order.
+/// Reports holds whose fence isn't higher than every fence from a hold that had already finished.
+/// Overlapping holds are unordered.
 fn check_hold_fences(holds: &[&Hold], anomalies: &mut Vec<Anomaly>) {
     let mut fenced: Vec<(&Hold, u64)> = holds
         .iter()
@@ -92,13 +91,13 @@ fn check_hold_fences(holds: &[&Hold], anomalies: &mut Vec<Anomaly>) {
     }
 }
 
-/// Fences must be unique. A lock that was requested after another was granted must have the larger
-/// fence, even if the holds overlap.
+/// Reports duplicate and out-of-order fences. A lock requested after another was granted must have
+/// the higher fence, even if the holds overlap.
 fn check_grants(grants: &[&Grant], anomalies: &mut Vec<Anomaly>) {
     let mut holders: BTreeMap<u64, &Grant> = BTreeMap::new();
     for grant in grants {
         if let Some(other) = holders.insert(grant.fence, grant) {
-            anomalies.push(Anomaly::FenceTwice {
+            anomalies.push(Anomaly::DuplicateFence {
                 resource: grant.resource.clone(),
                 fence: grant.fence,
                 clients: [Arc::clone(&other.client), Arc::clone(&grant.client)],
@@ -128,7 +127,7 @@ fn check_grants(grants: &[&Grant], anomalies: &mut Vec<Anomaly>) {
     }
 }
 
-/// Two successful updates must not have read the same number.
+/// Reports successful updates that read the same value.
 fn check_updates(updates: &[&Update], anomalies: &mut Vec<Anomaly>) {
     let mut readers: BTreeMap<u64, &Update> = BTreeMap::new();
     for update in updates
@@ -145,11 +144,10 @@ fn check_updates(updates: &[&Update], anomalies: &mut Vec<Anomaly>) {
     }
 }
 
-/// The fences of successful writes must never decrease. A write may only be rejected after a write
-/// with a larger fence that succeeded or may have succeeded.
+/// Reports wrongly accepted and wrongly rejected writes. Accepted fences must never decrease, and a
+/// write may only be rejected if one with a higher fence may already have succeeded.
 fn check_writes(writes: &[&Write], anomalies: &mut Vec<Anomaly>) {
-    // The largest fence that the resource has certainly seen, and the largest that it may have
-    // seen.
+    // Lower and upper bounds on the highest fence the resource has seen.
     let mut certain: Option<u64> = None;
     let mut possible: Option<u64> = None;
     for write in writes {

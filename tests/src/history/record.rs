@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use redlock_core::{Moment, Resource};
 
-/// A time span in which a client held a valid guard.
+/// An interval during which a client held a valid guard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hold {
     pub(super) client: Arc<str>,
@@ -14,7 +14,7 @@ pub struct Hold {
     pub(super) fence: Option<u64>,
 }
 
-/// A lock that was acquired with a fencing token.
+/// An acquisition that issued a fencing token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
     pub(super) client: Arc<str>,
@@ -24,8 +24,7 @@ pub struct Grant {
     pub(super) granted: Moment,
 }
 
-/// An update of a counter that only a lock protects: the client read a number and wrote the next
-/// one.
+/// A read-modify-write increment of a counter that is protected only by the lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Update {
     pub(super) client: Arc<str>,
@@ -34,7 +33,7 @@ pub struct Update {
     pub(super) outcome: Outcome,
 }
 
-/// A write to a resource that rejects fencing tokens older than the newest one it has seen.
+/// A write to a resource that rejects stale fencing tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
     pub(super) client: Arc<str>,
@@ -46,11 +45,11 @@ pub struct Write {
 /// The outcome of an update or a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It happened.
+    /// The operation took effect.
     Done,
-    /// It did not happen.
+    /// The operation had no effect.
     Refused,
-    /// It may have happened: the reply was lost, or the client crashed.
+    /// The operation may have taken effect, but the reply was lost or the client crashed.
     Unknown,
 }
 
@@ -60,12 +59,12 @@ pub(super) struct Events {
     pub(super) grants: Vec<Grant>,
     pub(super) updates: Vec<Update>,
     pub(super) writes: Vec<Write>,
-    /// The label of the node, and the resource.
+    /// The node label and resource for each orphaned key.
     pub(super) orphans: Vec<(Arc<str>, Resource)>,
 }
 
 impl Hold {
-    /// Creates a record that the client held the resource from `from` to `to`, both included.
+    /// Creates a hold covering `from..=to`.
     #[must_use]
     pub fn new(client: impl Into<Arc<str>>, resource: Resource, from: Moment, to: Moment) -> Self {
         Self {
@@ -77,7 +76,7 @@ impl Hold {
         }
     }
 
-    /// Adds the fencing token of the lock.
+    /// Sets the hold's fencing token.
     #[must_use]
     pub fn fenced(self, fence: u64) -> Self {
         Self {
@@ -88,10 +87,10 @@ impl Hold {
 }
 
 impl Grant {
-    /// Creates a record that the client requested the lock no earlier than `requested`, and held it
-    /// with this fence at `granted`.
+    /// Creates a grant for a lock that was requested no earlier than `requested` and held with
+    /// `fence` at `granted`.
     ///
-    /// Do not record attempts with an unknown outcome. At most, they leave gaps between fences.
+    /// Don't record attempts with an unknown outcome. At worst, they leave gaps between fences.
     #[must_use]
     pub fn new(
         client: impl Into<Arc<str>>,
@@ -111,7 +110,7 @@ impl Grant {
 }
 
 impl Update {
-    /// Creates a record that the client read this number and wrote the next one.
+    /// Creates an update in which the client read `read` and wrote `read + 1`.
     #[must_use]
     pub fn new(
         client: impl Into<Arc<str>>,
@@ -129,7 +128,7 @@ impl Update {
 }
 
 impl Write {
-    /// Creates a record that the client sent this fencing token with the write.
+    /// Creates a write that carried the fencing token `fence`.
     #[must_use]
     pub fn new(
         client: impl Into<Arc<str>>,

@@ -1,3 +1,6 @@
+//! Verifies that the checker accepts valid histories and reports each kind of anomaly, using
+//! handwritten and randomly generated histories.
+
 use std::{cell::Cell, time::Duration};
 
 use proptest::prelude::*;
@@ -23,7 +26,7 @@ fn hold(client: &str, from: u64, to: u64) -> Hold {
     Hold::new(client, resource(), at(from), at(to))
 }
 
-fn check_holds(holds: impl IntoIterator<Item = Hold>) -> Vec<String> {
+fn hold_anomalies(holds: impl IntoIterator<Item = Hold>) -> Vec<String> {
     let (history, _) = history();
     for hold in holds {
         history.add_hold(hold);
@@ -33,11 +36,11 @@ fn check_holds(holds: impl IntoIterator<Item = Hold>) -> Vec<String> {
 
 #[test]
 fn consecutive_holds_are_allowed() {
-    assert!(check_holds([hold("b", 20, 30), hold("a", 0, 10), hold("a", 11, 19)]).is_empty());
+    assert!(hold_anomalies([hold("b", 20, 30), hold("a", 0, 10), hold("a", 11, 19)]).is_empty());
     let other = Hold::new("b", Resource::new("other").unwrap(), at(5), at(15));
     assert!(
-        check_holds([hold("a", 0, 10), other]).is_empty(),
-        "different resources"
+        hold_anomalies([hold("a", 0, 10), other]).is_empty(),
+        "holds on different resources should not conflict"
     );
 }
 
@@ -45,25 +48,25 @@ fn consecutive_holds_are_allowed() {
 fn overlapping_holds_are_reported() {
     let overlap = |at| format!(r#"a and b both held "r" at {at}ms"#);
     assert_eq!(
-        check_holds([hold("a", 0, 10), hold("b", 9, 20)]),
+        hold_anomalies([hold("a", 0, 10), hold("b", 9, 20)]),
         [overlap(9)]
     );
     assert_eq!(
-        check_holds([hold("a", 0, 10), hold("b", 10, 20)]),
+        hold_anomalies([hold("a", 0, 10), hold("b", 10, 20)]),
         [overlap(10)]
     );
     assert_eq!(
-        check_holds([hold("b", 3, 4), hold("a", 0, 10)]),
+        hold_anomalies([hold("b", 3, 4), hold("a", 0, 10)]),
         [overlap(3)]
     );
     // A long hold is compared with all later holds, not just the next one.
-    let found = check_holds([hold("a", 0, 100), hold("c", 10, 20), hold("b", 50, 60)]);
+    let found = hold_anomalies([hold("a", 0, 100), hold("c", 10, 20), hold("b", 50, 60)]);
     assert_eq!(found.len(), 2);
     assert_eq!(found[1], overlap(50));
 }
 
 #[test]
-fn a_hold_ends_at_its_last_confirmation() {
+fn hold_ends_at_its_last_confirmation() {
     let (history, sim) = history();
     let valid = Cell::new(true);
     let first = history.begin("a", &resource(), || valid.get()).unwrap();
@@ -81,14 +84,14 @@ fn a_hold_ends_at_its_last_confirmation() {
     drop((first, second));
     let third = history.begin("c", &resource(), || true);
     drop(third);
-    assert_eq!(history.check().len(), 1, "b and c at the same moment");
+    assert_eq!(history.check().len(), 1, "b and c should overlap");
 }
 
 #[test]
-fn a_fence_that_does_not_grow_is_reported() {
+fn non_increasing_fence_is_reported() {
     let fenced = |fences: [u64; 3]| {
         let holds = [hold("a", 0, 10), hold("b", 11, 20), hold("a", 21, 30)];
-        check_holds(
+        hold_anomalies(
             holds
                 .into_iter()
                 .zip(fences)
@@ -98,25 +101,19 @@ fn a_fence_that_does_not_grow_is_reported() {
     assert!(fenced([1, 2, 3]).is_empty());
     assert!(
         fenced([1, 5, 9]).is_empty(),
-        "attempts with an unknown outcome skip numbers"
+        "gaps between fences should be allowed"
     );
-    assert_eq!(
-        fenced([1, 3, 2]),
-        [r#"the fence of "r" was 3, and later 2"#]
-    );
-    assert_eq!(
-        fenced([7, 7, 8]),
-        [r#"the fence of "r" was 7, and later 7"#]
-    );
+    assert_eq!(fenced([1, 3, 2]), [r#"fence for "r" went from 3 to 2"#]);
+    assert_eq!(fenced([7, 7, 8]), [r#"fence for "r" went from 7 to 7"#]);
     let unfenced = [
         hold("a", 0, 10).fenced(5),
         hold("b", 11, 20),
         hold("c", 21, 30).fenced(4),
     ];
-    assert_eq!(check_holds(unfenced).len(), 1);
+    assert_eq!(hold_anomalies(unfenced).len(), 1);
 }
 
-fn check_updates(updates: &[(u64, Outcome)]) -> Vec<Anomaly> {
+fn update_anomalies(updates: &[(u64, Outcome)]) -> Vec<Anomaly> {
     let (history, _) = history();
     for (client, &(read, outcome)) in updates.iter().enumerate() {
         history.update(Update::new(client.to_string(), resource(), read, outcome));
@@ -125,20 +122,20 @@ fn check_updates(updates: &[(u64, Outcome)]) -> Vec<Anomaly> {
 }
 
 #[test]
-fn two_successful_updates_of_one_number_are_reported() {
+fn lost_update_is_reported() {
     use Outcome::{Done, Refused, Unknown};
     assert!(
-        check_updates(&[(0, Done), (1, Done), (2, Unknown), (2, Done), (3, Refused)]).is_empty()
+        update_anomalies(&[(0, Done), (1, Done), (2, Unknown), (2, Done), (3, Refused)]).is_empty()
     );
-    let found = check_updates(&[(0, Done), (1, Done), (0, Done)]);
+    let found = update_anomalies(&[(0, Done), (1, Done), (0, Done)]);
     assert_eq!(
         found[0].to_string(),
-        r#"0 and 2 both read 0 under "r" and wrote the next"#
+        r#"0 and 2 both incremented 0 while holding "r""#
     );
     assert_eq!(found.len(), 1);
 }
 
-fn check_grants(grants: &[(u64, u64, u64)]) -> Vec<String> {
+fn grant_anomalies(grants: &[(u64, u64, u64)]) -> Vec<String> {
     let (history, _) = history();
     for &(requested, granted, fence) in grants {
         history.grant(Grant::new(
@@ -154,18 +151,18 @@ fn check_grants(grants: &[(u64, u64, u64)]) -> Vec<String> {
 }
 
 #[test]
-fn equal_and_decreasing_fences_of_grants_are_reported() {
-    assert!(check_grants(&[(0, 1, 5), (2, 3, 6), (4, 5, 9)]).is_empty());
-    // Requests at the same time can be granted in any order.
-    assert!(check_grants(&[(0, 5, 6), (1, 2, 5), (2, 3, 7), (6, 7, 8)]).is_empty());
-    let twice = [r#"a and a both got fence 5 for "r""#];
-    assert_eq!(check_grants(&[(0, 1, 5), (2, 3, 5)]), twice);
-    assert_eq!(check_grants(&[(0, 5, 5), (1, 4, 5)]), twice);
-    let decreased = [r#"the fence of "r" was 5, and later 4"#];
-    assert_eq!(check_grants(&[(2, 3, 4), (0, 1, 5)]), decreased);
+fn duplicate_and_decreasing_grant_fences_are_reported() {
+    assert!(grant_anomalies(&[(0, 1, 5), (2, 3, 6), (4, 5, 9)]).is_empty());
+    // Concurrent requests can be granted in any order.
+    assert!(grant_anomalies(&[(0, 5, 6), (1, 2, 5), (2, 3, 7), (6, 7, 8)]).is_empty());
+    let duplicate = [r#"a and a both got fence 5 for "r""#];
+    assert_eq!(grant_anomalies(&[(0, 1, 5), (2, 3, 5)]), duplicate);
+    assert_eq!(grant_anomalies(&[(0, 5, 5), (1, 4, 5)]), duplicate);
+    let decreased = [r#"fence for "r" went from 5 to 4"#];
+    assert_eq!(grant_anomalies(&[(2, 3, 4), (0, 1, 5)]), decreased);
 }
 
-fn check_writes(writes: &[(u64, Outcome)]) -> Vec<String> {
+fn write_anomalies(writes: &[(u64, Outcome)]) -> Vec<String> {
     let (history, _) = history();
     for &(fence, outcome) in writes {
         history.write(Write::new("a", resource(), fence, outcome));
@@ -176,18 +173,18 @@ fn check_writes(writes: &[(u64, Outcome)]) -> Vec<String> {
 #[test]
 fn wrongly_accepted_and_rejected_writes_are_reported() {
     use Outcome::{Done, Refused, Unknown};
-    assert!(check_writes(&[(1, Done), (1, Done), (3, Done), (2, Refused)]).is_empty());
-    let stale = [r#""r" accepted fence 2 of a after fence 3"#];
-    assert_eq!(check_writes(&[(3, Done), (2, Done)]), stale);
-    let refused = [r#""r" rejected fence 3 of a, which was the newest"#];
-    assert_eq!(check_writes(&[(3, Done), (3, Refused)]), refused);
-    // The write with fence 5 may have happened or not, so both of these are allowed.
-    assert!(check_writes(&[(5, Unknown), (4, Refused)]).is_empty());
-    assert!(check_writes(&[(5, Unknown), (4, Done)]).is_empty());
+    assert!(write_anomalies(&[(1, Done), (1, Done), (3, Done), (2, Refused)]).is_empty());
+    let stale = [r#""r" accepted fence 2 from a after fence 3"#];
+    assert_eq!(write_anomalies(&[(3, Done), (2, Done)]), stale);
+    let refused = [r#""r" rejected fence 3 from a, which was not stale"#];
+    assert_eq!(write_anomalies(&[(3, Done), (3, Refused)]), refused);
+    // The write with fence 5 may or may not have succeeded, so both outcomes are allowed.
+    assert!(write_anomalies(&[(5, Unknown), (4, Refused)]).is_empty());
+    assert!(write_anomalies(&[(5, Unknown), (4, Done)]).is_empty());
 }
 
 #[test]
-fn remaining_keys_are_reported_and_crashed_nodes_are_skipped() {
+fn scan_reports_orphans_and_skips_crashed_nodes() {
     let (history, sim) = history();
     let nodes = ["up", "down"].map(|label| MemoryNode::new(label, sim.to_runtime()));
     let token = Token::from_bytes(*b"t").unwrap();
@@ -202,36 +199,36 @@ fn remaining_keys_are_reported_and_crashed_nodes_are_skipped() {
         .map(|node| Arc::new(node) as Arc<dyn LockNode>);
     sim.block_on(history.scan(&shared, &[resource(), Resource::new("free").unwrap()]));
     let found: Vec<String> = history.check().iter().map(ToString::to_string).collect();
-    assert_eq!(found, [r#"up still has a key of "r""#]);
+    assert_eq!(found, [r#"up still has a key for "r""#]);
 }
 
 proptest! {
     /// Compares the checker with a brute-force search over all pairs.
     #[test]
-    fn an_overlap_is_reported_exactly_if_two_holds_share_a_moment(
+    fn overlap_check_matches_brute_force(
         holds in prop::collection::vec((0_u64..40, 0_u64..6), 0..12),
     ) {
-        let shares = |&(a, b): &((u64, u64), (u64, u64))| a.0 <= b.0 + b.1 && b.0 <= a.0 + a.1;
+        let overlaps = |&(a, b): &((u64, u64), (u64, u64))| a.0 <= b.0 + b.1 && b.0 <= a.0 + a.1;
         let pairs = holds.iter().enumerate().flat_map(|(index, &one)| {
             holds[index + 1..].iter().map(move |&other| (one, other))
         });
-        let expected = pairs.filter(shares).count() > 0;
-        let found = check_holds(holds.iter().map(|&(from, lasts)| hold("a", from, from + lasts)));
+        let expected = pairs.filter(overlaps).count() > 0;
+        let found = hold_anomalies(holds.iter().map(|&(from, len)| hold("a", from, from + len)));
         prop_assert_eq!(!found.is_empty(), expected);
     }
 
-    /// Compares the check with the definition: if one hold ends before another begins, the later
-    /// one has the larger fence.
+    /// Compares the checker with the definition: if one hold ends before another begins, the later
+    /// hold has the higher fence.
     #[test]
-    fn a_wrong_order_of_fences_is_reported_exactly_if_there_is_one(
+    fn fence_order_check_matches_brute_force(
         holds in prop::collection::vec((0_u64..40, 0_u64..6, 0_u64..8), 0..10),
     ) {
         let wrong = holds.iter().any(|one| holds.iter().any(|other| {
             one.0 + one.1 < other.0 && other.2 <= one.2
         }));
         let (history, _) = history();
-        for &(from, lasts, fence) in &holds {
-            history.add_hold(hold("a", from, from + lasts).fenced(fence));
+        for &(from, length, fence) in &holds {
+            history.add_hold(hold("a", from, from + length).fenced(fence));
         }
         let fences = |anomaly: &Anomaly| matches!(anomaly, Anomaly::FenceOrder { .. });
         prop_assert_eq!(history.check().iter().any(fences), wrong);

@@ -1,4 +1,4 @@
-//! The requests of an administrator, through a `kubectl proxy` that logs in as one.
+//! Sends administrative requests through a privileged `kubectl proxy`.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -11,17 +11,17 @@ use serde_json::{Value, json};
 
 use crate::server::{
     ServerError,
-    programs::{PAUSE, TIMEOUT},
+    programs::{POLL_INTERVAL, TIMEOUT},
 };
 
-/// The administrator of a [`Kubernetes`](super::Kubernetes). Its calls block.
+/// A blocking admin client for a [`Kubernetes`](super::Kubernetes) server.
 #[derive(Debug)]
 pub struct Admin {
     port: u16,
 }
 
-/// The objects on the book's page, in YAML: a ServiceAccount, a Role, a RoleBinding and a Deployment.
-/// The last item has the lines that make the Deployment use the command.
+/// Returns the YAML manifests from the book: a ServiceAccount, a Role, a RoleBinding and a
+/// Deployment, followed by the snippet that makes the Deployment use the CLI.
 #[must_use]
 pub fn book_manifests() -> Vec<&'static str> {
     let blocks = include_str!("../../../docs/kubernetes.md").split("```yaml\n");
@@ -34,20 +34,20 @@ impl Admin {
         Self { port }
     }
 
-    /// Sends a request whose body is YAML or JSON, and returns the response.
+    /// Sends a request with a YAML or JSON body and returns the response.
     pub fn send(&self, method: &str, path: &str, body: &str) -> Result<Value, ServerError> {
         let mut text = String::new();
         self.open(method, path, body)?.read_to_string(&mut text)?;
         serde_json::from_str(&text).map_err(|_| ServerError::Api(text))
     }
 
-    /// The path of the Leases of a namespace.
+    /// Returns the API path for the Leases in `namespace`.
     #[must_use]
     pub fn leases(namespace: &str) -> String {
         format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases")
     }
 
-    /// All Leases of a namespace.
+    /// Lists the Leases in `namespace`.
     pub fn list(&self, namespace: &str) -> Result<Vec<Value>, ServerError> {
         let list = self.send("GET", &Self::leases(namespace), "")?;
         Ok(list["items"].as_array().cloned().unwrap_or_default())
@@ -59,10 +59,11 @@ impl Admin {
         self.send("POST", &Self::leases(namespace), &lease.to_string())
     }
 
-    /// Every version of every Lease in a namespace since the version `start`, in their order.
+    /// Returns every revision of every Lease in `namespace` since resource version `start`, in
+    /// order.
     pub fn history(&self, namespace: &str, start: &str) -> Result<Vec<Value>, ServerError> {
-        // A watch never ends, so a Lease of our own marks the present.
-        let mark = self.create_lease(namespace, &json!({ "generateName": "mark-" }))?;
+        // A watch streams forever, so create a marker Lease to tell when we've caught up.
+        let marker = self.create_lease(namespace, &json!({ "generateName": "mark-" }))?;
         let path = format!(
             "{}?watch=1&resourceVersion={start}",
             Self::leases(namespace)
@@ -72,21 +73,23 @@ impl Admin {
             let line = line?;
             let mut event: Value =
                 serde_json::from_str(&line).map_err(|_| ServerError::Api(line))?;
-            if event["object"]["metadata"]["uid"] == mark["metadata"]["uid"] {
+            if event["object"]["metadata"]["uid"] == marker["metadata"]["uid"] {
                 return Ok(versions);
             }
             versions.push(event["object"].take());
         }
-        Err(ServerError::Api("the watch has ended".to_owned()))
+        Err(ServerError::Api("the watch closed early".to_owned()))
     }
 
-    /// Creates a namespace with the book's objects. Its Role is bound to the account in the namespace
-    /// `home`, which may be the same one.
+    /// Creates a namespace from the book's manifests and binds its Role to the service account in
+    /// `home`, which may be the same namespace.
     pub fn add_namespace(&self, name: &str, home: &str) -> Result<(), ServerError> {
         let namespace = json!({ "metadata": { "name": name } });
         self.send("POST", "/api/v1/namespaces", &namespace.to_string())?;
         let [account, role, binding, ..] = book_manifests()[..] else {
-            return Err(ServerError::Api("the book lacks a manifest".to_owned()));
+            return Err(ServerError::Api(
+                "a manifest is missing from the book".to_owned(),
+            ));
         };
         let mut binding = binding.to_owned();
         if name == home {
@@ -99,11 +102,11 @@ impl Admin {
         self.wait_for_permission(home, name, "get", true)
     }
 
-    /// Returns another token of the service account in this namespace.
+    /// Issues a new token for the service account in `namespace`.
     pub fn new_token(&self, namespace: &str) -> Result<String, ServerError> {
         let path = format!("{}/{ACCOUNT}/token", accounts(namespace));
-        let answer = self.send("POST", &path, "{}")?;
-        let token = answer["status"]["token"].as_str().unwrap_or_default();
+        let response = self.send("POST", &path, "{}")?;
+        let token = response["status"]["token"].as_str().unwrap_or_default();
         Ok(token.to_owned())
     }
 
@@ -121,13 +124,13 @@ impl Admin {
     pub(super) fn is_ready(&self) -> bool {
         let is_ready = self.open("GET", "/readyz", "").is_ok();
         if !is_ready {
-            // Each such request costs the starting server a lot of time.
-            thread::sleep(20 * PAUSE);
+            // Back off, since readiness probes are expensive for a server that is still starting.
+            thread::sleep(20 * POLL_INTERVAL);
         }
         is_ready
     }
 
-    /// A change of a Role takes effect a moment after it was stored.
+    /// Waits for a Role change to take effect, which happens shortly after it's stored.
     fn wait_for_permission(
         &self,
         home: &str,
@@ -146,15 +149,15 @@ impl Admin {
         let start = Instant::now();
         while self.send("POST", path, &review.to_string())?["status"]["allowed"] != expected {
             if start.elapsed() > TIMEOUT {
-                return Err(ServerError::Late("a change of a Role"));
+                return Err(ServerError::TimedOut("a Role change"));
             }
-            thread::sleep(PAUSE);
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    /// Sends a request, and returns the body of a successful response. With HTTP/1.0, that body simply
-    /// ends with the connection.
+    /// Sends a request and returns the response body on success. Using HTTP/1.0 means that the body
+    /// can simply be read to EOF.
     fn open(&self, method: &str, path: &str, body: &str) -> Result<impl BufRead, ServerError> {
         let mut socket = TcpStream::connect(("127.0.0.1", self.port))?;
         socket.set_read_timeout(Some(TIMEOUT))?;
@@ -179,6 +182,6 @@ fn accounts(namespace: &str) -> String {
     format!("/api/v1/namespaces/{namespace}/serviceaccounts")
 }
 
-/// The service account in the book.
+/// The service account name used in the book.
 const ACCOUNT: &str = "scheduler";
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces";

@@ -1,4 +1,4 @@
-//! The programs of Kubernetes, and their arguments.
+//! Launches and controls the etcd, API server and `kubectl proxy` processes.
 
 use std::{
     net::TcpStream,
@@ -14,19 +14,19 @@ use crate::server::{
     programs,
 };
 
-/// A program that listens on a port. It is killed when this is dropped.
+/// A child process that listens on a port and is killed on drop.
 #[derive(Debug)]
 pub(super) struct Process {
     child: Child,
     program: PathBuf,
     arguments: String,
-    folder: PathBuf,
+    dir: PathBuf,
     port: Port,
 }
 
 impl Process {
-    pub(super) fn etcd(folder: &Path, peer_port: u16) -> Result<Self, ServerError> {
-        Self::start("etcd", folder, |port| {
+    pub(super) fn etcd(dir: &Path, peer_port: u16) -> Result<Self, ServerError> {
+        Self::start("etcd", dir, |port| {
             format!(
                 "--data-dir=etcd --listen-client-urls=http://127.0.0.1:{port}
                 --advertise-client-urls=http://127.0.0.1:{port}
@@ -36,9 +36,9 @@ impl Process {
         })
     }
 
-    /// The key of the certificate also signs the tokens of service accounts.
-    pub(super) fn api_server(folder: &Path, etcd_port: u16) -> Result<Self, ServerError> {
-        Self::start("kube-apiserver", folder, |port| {
+    /// Starts the API server. Its TLS key doubles as the signing key for service account tokens.
+    pub(super) fn api_server(dir: &Path, etcd_port: u16) -> Result<Self, ServerError> {
+        Self::start("kube-apiserver", dir, |port| {
             format!(
                 "--etcd-servers=http://127.0.0.1:{etcd_port} --secure-port={port}
                 --bind-address=127.0.0.1 --advertise-address=127.0.0.1
@@ -51,9 +51,9 @@ impl Process {
         })
     }
 
-    /// Starts `kubectl proxy`, and waits until it listens.
-    pub(super) fn proxy(folder: &Path, server_port: u16, token: &str) -> Result<Self, ServerError> {
-        let mut proxy = Self::start("kubectl", folder, |port| {
+    /// Starts `kubectl proxy` and waits until it's listening.
+    pub(super) fn proxy(dir: &Path, server_port: u16, token: &str) -> Result<Self, ServerError> {
+        let mut proxy = Self::start("kubectl", dir, |port| {
             format!(
                 "proxy --port={port} --server=https://127.0.0.1:{server_port}
                 --certificate-authority=cert.pem --token={token}"
@@ -65,18 +65,18 @@ impl Process {
 
     fn start(
         name: &'static str,
-        folder: &Path,
+        dir: &Path,
         arguments_for_port: impl FnOnce(u16) -> String,
     ) -> Result<Self, ServerError> {
         let program = programs::find(name, []).ok_or(ServerError::NoKubernetes(name))?;
         let port = port::free().ok_or_else(port::none_free)?;
         let arguments = arguments_for_port(port.number);
-        let mut command = programs::logged_command(&program, folder)?;
+        let mut command = programs::logged_command(&program, dir)?;
         Ok(Self {
             child: command.args(arguments.split_whitespace()).spawn()?,
             program,
             arguments,
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             port,
         })
     }
@@ -85,7 +85,7 @@ impl Process {
         self.port.number
     }
 
-    pub(super) fn stop(&mut self) {
+    pub(super) fn suspend(&mut self) {
         if programs::is_running(&mut self.child) {
             programs::suspend(&self.child);
         }
@@ -102,16 +102,16 @@ impl Process {
         let _ = self.child.wait();
     }
 
-    /// Kills the program, starts it again, and waits until it listens.
+    /// Kills and restarts the process, then waits until it's listening.
     pub(super) fn restart(&mut self) -> Result<(), ServerError> {
         self.kill();
-        let mut command = programs::logged_command(&self.program, &self.folder)?;
+        let mut command = programs::logged_command(&self.program, &self.dir)?;
         self.child = command.args(self.arguments.split_whitespace()).spawn()?;
         self.wait_until_listening()
     }
 
     pub(super) fn wait_until(&mut self, is_ready: impl Fn() -> bool) -> Result<(), ServerError> {
-        programs::wait_until_ready(&mut self.child, self.port.number, &self.folder, is_ready)
+        programs::wait_until_ready(&mut self.child, self.port.number, &self.dir, is_ready)
     }
 
     fn wait_until_listening(&mut self) -> Result<(), ServerError> {

@@ -1,4 +1,4 @@
-//! Finds the server's program, and hides the differences between MariaDB and MySQL.
+//! Locates the server binary and hides the differences between MariaDB and MySQL.
 
 use std::{
     env, io,
@@ -15,11 +15,11 @@ use crate::server::{
     template,
 };
 
-/// The installed server.
+/// The installed server binary.
 #[derive(Debug)]
 pub(super) struct Program {
     path: PathBuf,
-    /// The data of a new server.
+    /// An initialized data directory that is copied for each new server.
     pub(super) template: PathBuf,
 }
 
@@ -28,8 +28,7 @@ impl Program {
         static PROGRAM: OnceLock<Result<Program, ServerError>> = OnceLock::new();
         let program = PROGRAM.get_or_init(|| {
             let path = locate().ok_or(ServerError::NoMySql)?;
-            let template =
-                template::find_or_create("mysql", &path, |folder| initialize(&path, folder))?;
+            let template = template::find_or_create("mysql", &path, |dir| initialize(&path, dir))?;
             Ok(Self { path, template })
         });
         program.as_ref().map_err(Clone::clone)
@@ -39,10 +38,10 @@ impl Program {
         is_mariadb(&self.path)
     }
 
-    /// Prepares a small server for the data in this folder.
-    pub(super) fn command(&self, folder: &Path) -> io::Result<Command> {
-        let mut command = logged_command(&self.path, folder)?;
-        command.args(arguments(&self.path, folder));
+    /// Builds the command that runs a minimal server in `dir`.
+    pub(super) fn command(&self, dir: &Path) -> io::Result<Command> {
+        let mut command = logged_command(&self.path, dir)?;
+        command.args(arguments(&self.path, dir));
         Ok(command)
     }
 }
@@ -55,13 +54,13 @@ fn locate() -> Option<PathBuf> {
     installed("mariadbd").or_else(|| installed("mysqld"))
 }
 
-/// MariaDB's `mysqld` is a link to this name.
+/// Detects MariaDB by its resolved path, since its `mysqld` is a symlink to `mariadbd`.
 fn is_mariadb(server: &Path) -> bool {
     server.ends_with("mariadbd")
 }
 
-/// Prepares the command that creates the data, with a `root` that needs no password.
-fn initialize(server: &Path, folder: &Path) -> io::Result<Command> {
+/// Builds the command that initializes a data directory with a passwordless `root` user.
+fn initialize(server: &Path, dir: &Path) -> io::Result<Command> {
     let (program, flags) = if is_mariadb(server) {
         let flags = ["--skip-test-db", "--auth-root-authentication-method=normal"];
         let script = server.with_file_name("../bin/mariadb-install-db");
@@ -69,24 +68,24 @@ fn initialize(server: &Path, folder: &Path) -> io::Result<Command> {
     } else {
         (server.to_owned(), vec!["--initialize-insecure"])
     };
-    let mut command = logged_command(&program, folder)?;
-    command.args(arguments(server, folder)).args(flags);
+    let mut command = logged_command(&program, dir)?;
+    command.args(arguments(server, dir)).args(flags);
     Ok(command)
 }
 
-fn arguments(server: &Path, folder: &Path) -> Vec<String> {
+fn arguments(server: &Path, dir: &Path) -> Vec<String> {
     let own = if is_mariadb(server) { MARIADB } else { MYSQL };
     let settings = COMMON.iter().chain(own).map(|&setting| setting.to_owned());
     let mut arguments: Vec<_> = settings.collect();
-    arguments.push(format!("--datadir={}/data", folder.display()));
-    arguments.push(format!("--tmpdir={}", folder.display()));
+    arguments.push(format!("--datadir={}/data", dir.display()));
+    arguments.push(format!("--tmpdir={}", dir.display()));
     if geteuid().is_root() {
         arguments.push("--user=root".to_owned());
     }
     arguments
 }
 
-/// Most tests start their own server, so its files and buffers are as small as possible.
+/// Keeps files and buffers as small as possible, since most tests start their own server.
 const COMMON: &[&str] = &[
     "--no-defaults",
     "--performance-schema=0",
@@ -96,7 +95,7 @@ const COMMON: &[&str] = &[
     "--innodb-log-buffer-size=2M",
     "--innodb-autoextend-increment=1",
     "--innodb-doublewrite=0",
-    // The system has too few contexts for many servers.
+    // Running many servers would exhaust the kernel's AIO contexts.
     "--innodb-use-native-aio=0",
 ];
 

@@ -1,4 +1,4 @@
-//! A server and its settings.
+//! Starts, configures and controls a MySQL server.
 
 use std::{fs, path::Path, process::Child, thread};
 
@@ -19,10 +19,10 @@ use crate::server::{
     template,
 };
 
-/// A server with the empty database `shop`. It ends when this is dropped, even by a panic, and its
-/// data is deleted.
+/// A running server with an empty database named `shop`. Dropping it kills the server and deletes
+/// its data, even during a panic.
 ///
-/// The administrator is `root`, and needs no password.
+/// The administrator is `root`, with no password.
 #[derive(Debug)]
 pub struct MySql {
     process: Child,
@@ -33,7 +33,7 @@ pub struct MySql {
     dir: TempDir,
 }
 
-/// The settings of a [`MySql`].
+/// Options for starting a [`MySql`] server.
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct MySqlOptions {
@@ -42,7 +42,7 @@ pub struct MySqlOptions {
 }
 
 impl MySqlOptions {
-    /// A server with a small cache and without TLS, whose data is in memory if possible.
+    /// Returns the defaults: a small cache, no TLS, and data in a temporary directory.
     pub fn new() -> Self {
         Self::default()
     }
@@ -53,28 +53,28 @@ impl MySqlOptions {
         self
     }
 
-    /// Accepts only TLS, with a self-signed [certificate](MySql::certificate).
+    /// Requires TLS, using a self-signed [certificate](MySql::certificate).
     pub const fn tls(mut self) -> Self {
         self.uses_tls = true;
         self
     }
 
-    /// Starts the server, and waits until it accepts connections.
+    /// Starts the server and waits until it accepts connections.
     pub fn start(self) -> Result<MySql, ServerError> {
         let program = Program::installed()?;
         let dir = TempDir::new()?;
-        let folder = dir.path();
-        template::copy(&program.template, &folder.join("data"), |_| Ok(()))?;
-        let init_file = folder.join("init.sql");
+        let dir_path = dir.path();
+        template::copy(&program.template, &dir_path.join("data"), |_| Ok(()))?;
+        let init_file = dir_path.join("init.sql");
         fs::write(&init_file, "CREATE DATABASE IF NOT EXISTS shop;\n")?;
-        let certificate = self.uses_tls.then(|| Certificate::create(folder));
+        let certificate = self.uses_tls.then(|| Certificate::create(dir_path));
         let certificate = certificate.transpose()?;
         let port = port::free().ok_or_else(port::none_free)?;
 
         let mut arguments = vec![
             "--bind-address=127.0.0.1".to_owned(),
             format!("--port={}", port.number),
-            format!("--socket={}", folder.join(SOCKET).display()),
+            format!("--socket={}", dir_path.join(SOCKET).display()),
             format!("--init-file={}", init_file.display()),
         ];
         match &certificate {
@@ -89,7 +89,7 @@ impl MySqlOptions {
         arguments.extend(self.settings);
 
         let mut server = MySql {
-            process: program.command(folder)?.args(&arguments).spawn()?,
+            process: program.command(dir_path)?.args(&arguments).spawn()?,
             program,
             arguments,
             port,
@@ -101,45 +101,45 @@ impl MySqlOptions {
     }
 }
 
-/// Addresses and statements.
+/// Setup, addresses and queries.
 impl MySql {
     /// Starts a server with the [default settings](MySqlOptions::new).
     pub fn start() -> Result<Self, ServerError> {
         MySqlOptions::new().start()
     }
 
-    /// Whether this is MariaDB, and not MySQL itself.
+    /// Returns `true` if the server is MariaDB rather than MySQL.
     #[must_use]
     pub fn is_mariadb(&self) -> bool {
         self.program.is_mariadb()
     }
 
-    /// The URL for the administrator. It has no parameters.
+    /// Returns the administrator's URL, without a query string.
     #[must_use]
     pub fn url(&self) -> String {
         url(ADMIN, self.port())
     }
 
-    /// The URL for a user.
+    /// Returns a URL that authenticates as `user`.
     #[must_use]
     pub fn url_for(&self, user: &str, password: &str) -> String {
         url(&format!("{user}:{password}"), self.port())
     }
 
-    /// The port on 127.0.0.1.
+    /// Returns the loopback port that the server listens on.
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.port.number
     }
 
-    /// The path of the certificate of a server with [TLS](MySqlOptions::tls), in PEM.
+    /// Returns the path to the PEM certificate, if [TLS](MySqlOptions::tls) is enabled.
     #[must_use]
     pub fn certificate(&self) -> Option<&Path> {
         let created = self.certificate.as_ref()?;
         Some(&created.certificate)
     }
 
-    /// Everything that the server has logged, also before a restart.
+    /// Returns the server's full log, including output from before any restarts.
     #[must_use]
     pub fn log(&self) -> String {
         programs::log(self.dir.path())
@@ -150,13 +150,13 @@ impl MySql {
         Proxy::in_front_of(self.port(), |port| url(ADMIN, port))
     }
 
-    /// Runs statements as the administrator, on a new connection to `shop`. Returns a line for each
-    /// row, with `|` between the columns. NULL is empty.
+    /// Runs `sql` as the administrator on a new connection to `shop`. Returns one line per row,
+    /// with columns separated by `|` and NULL as an empty string.
     pub fn sql(&self, sql: &str) -> Result<String, ServerError> {
         run(&self.dir.path().join(SOCKET), sql)
     }
 
-    /// The ids of the client connections, excluding those of [`sql`](Self::sql).
+    /// Returns the client connection IDs, excluding connections opened by [`sql`](Self::sql).
     pub fn connections(&self) -> Result<Vec<String>, ServerError> {
         let ids =
             self.sql("SELECT id FROM information_schema.processlist WHERE host LIKE '%:%'")?;
@@ -164,27 +164,27 @@ impl MySql {
     }
 }
 
-/// Failures.
+/// Fault injection.
 impl MySql {
-    /// Suspends the server (SIGSTOP). Its connections stay open, but it does not answer.
-    pub fn stop(&mut self) {
+    /// Suspends the server (SIGSTOP), leaving its connections open but unresponsive.
+    pub fn suspend(&mut self) {
         if programs::is_running(&mut self.process) {
             programs::suspend(&self.process);
         }
     }
 
-    /// Continues a suspended server (SIGCONT).
+    /// Resumes a suspended server (SIGCONT).
     pub fn resume(&mut self) {
         self.signal(Signal::CONT);
     }
 
-    /// Kills the server as in a crash (SIGKILL), and waits until it has ended.
+    /// Kills the server (SIGKILL) to simulate a crash, and waits for it to exit.
     pub fn kill(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 
-    /// Kills the server if it is running, and starts it on the same port with its data.
+    /// Kills the server if it's running, then restarts it with the same port and data.
     pub fn restart(&mut self) -> Result<(), ServerError> {
         self.kill();
         let mut command = self.program.command(self.dir.path())?;
@@ -193,9 +193,9 @@ impl MySql {
     }
 
     fn wait_until_ready(&mut self) -> Result<(), ServerError> {
-        let folder = self.dir.path();
-        let is_ready = || run(&folder.join(SOCKET), "SELECT 1").is_ok();
-        programs::wait_until_ready(&mut self.process, self.port.number, folder, is_ready)
+        let dir_path = self.dir.path();
+        let is_ready = || run(&dir_path.join(SOCKET), "SELECT 1").is_ok();
+        programs::wait_until_ready(&mut self.process, self.port.number, dir_path, is_ready)
     }
 
     fn signal(&mut self, signal: Signal) {
@@ -211,12 +211,12 @@ impl Drop for MySql {
     }
 }
 
-/// `login` is a user, or a user and a password with a colon.
-fn url(login: &str, port: u16) -> String {
-    format!("mysql://{login}@127.0.0.1:{port}/shop")
+/// Builds a URL for the `shop` database. `credentials` is `user` or `user:password`.
+fn url(credentials: &str, port: u16) -> String {
+    format!("mysql://{credentials}@127.0.0.1:{port}/shop")
 }
 
-/// Uses a thread of its own, because the caller may be on a runtime.
+/// Runs `sql` on a separate thread, since the caller may already be inside a runtime.
 fn run(socket: &Path, sql: &str) -> Result<String, ServerError> {
     let options = MySqlConnectOptions::new()
         .socket(socket)
@@ -227,22 +227,24 @@ fn run(socket: &Path, sql: &str) -> Result<String, ServerError> {
         let mut connection = options.connect().await?;
         let rows = connection.fetch_all(sql).await?;
         connection.close().await?;
-        rows.iter().map(line).collect::<sqlx::Result<Vec<_>>>()
+        rows.iter()
+            .map(format_row)
+            .collect::<sqlx::Result<Vec<_>>>()
     };
     let block = || {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         match runtime.block_on(async { timeout(TIMEOUT, fetch()).await }) {
             Ok(Ok(lines)) => Ok(lines.join("\n")),
             Ok(Err(error)) => Err(ServerError::Sql(error.to_string())),
-            Err(_) => Err(ServerError::Late("a statement")),
+            Err(_) => Err(ServerError::TimedOut("a statement")),
         }
     };
     let joined = thread::scope(|scope| scope.spawn(block).join());
     joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// The result of a statement that was not prepared has only text.
-fn line(row: &MySqlRow) -> sqlx::Result<String> {
+/// Formats a row as one line. Unprepared statements return every column as text.
+fn format_row(row: &MySqlRow) -> sqlx::Result<String> {
     let column = |index| {
         let bytes: Option<&[u8]> = row.try_get_unchecked(index)?;
         Ok(String::from_utf8_lossy(bytes.unwrap_or_default()))

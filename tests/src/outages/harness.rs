@@ -1,4 +1,4 @@
-//! A server behind a proxy, and the checks that all outage tests share.
+//! The fixture and checks shared by all outage tests.
 
 use std::{error::Error, future::Future, sync::Arc, time::Duration};
 
@@ -7,47 +7,48 @@ use redlock_core::{
 };
 use tokio::{runtime::Handle, time};
 
-use super::{Failed, Outage, OutageReport};
+use super::{BoxError, Outage, OutageReport};
 use crate::{backend::BackendServer, server::Proxy};
 
-/// A server whose requests can be counted. All outages but a few are the same for each kind.
-pub(super) trait Watched: Sized {
-    /// The proxy recognizes the requests that change a lock by this text.
-    const IN_EACH_WRITE: &str = TOKEN;
-    /// An extension may write nothing until the server's clock has advanced.
+/// A server that can count the requests it executes, which lets most scenarios run unchanged on
+/// every backend.
+pub(super) trait InstrumentedServer: Sized {
+    /// A substring that the proxy uses to recognize requests that modify a lock.
+    const WRITE_MARKER: &str = TOKEN;
+    /// The server clock's granularity. An extension may skip its write until the clock advances.
     const CLOCK_RESOLUTION: Duration = Duration::ZERO;
 
     fn process(&mut self) -> &mut dyn BackendServer;
 
-    /// How many such requests the server has executed.
-    fn executions(&self, operation: Operation) -> Result<u64, Failed>;
+    /// Returns how many times the server has executed `operation`.
+    fn executions(&self, operation: Operation) -> Result<u64, BoxError>;
 
-    /// The names of the locks that are held.
-    fn keys(&self) -> Result<Vec<String>, Failed>;
+    /// Returns the names of the held locks.
+    fn keys(&self) -> Result<Vec<String>, BoxError>;
 
-    /// How many connections of nodes are open.
-    fn connections(&self) -> Result<usize, Failed>;
+    /// Returns the number of connections that nodes have open.
+    fn connections(&self) -> Result<usize, BoxError>;
 
-    /// Runs an outage that depends on the kind of server.
-    async fn run_own_outage(
+    /// Runs a backend-specific outage scenario.
+    async fn run_backend_outage(
         outage: Outage,
         harness: &mut Harness<Self>,
         node: &dyn LockNode,
-    ) -> Result<(), Failed>;
+    ) -> Result<(), BoxError>;
 }
 
 pub(super) struct Harness<S> {
     pub(super) server: S,
     pub(super) proxy: Arc<Proxy>,
-    /// The URL for the node.
+    /// The URL that the node connects to.
     pub(super) url: String,
     pub(super) outage: Outage,
-    returned: Option<Duration>,
+    recovery_time: Option<Duration>,
     unknown: u32,
     probes: u64,
 }
 
-/// Whether the server executes a request although its call fails.
+/// Whether the server is expected to execute a request even though the call fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Execution {
     Executed,
@@ -79,7 +80,7 @@ fn invalid(error: impl Error + Send + Sync + 'static) -> NodeError {
     NodeError::new("the test", FailureKind::Other).with_source(error)
 }
 
-impl<S: Watched> Harness<S> {
+impl<S: InstrumentedServer> Harness<S> {
     pub(super) fn new(outage: Outage, mut server: S, proxy: Proxy, url: String) -> Self {
         if outage == Outage::AbsentAtStart {
             server.process().kill();
@@ -89,40 +90,41 @@ impl<S: Watched> Harness<S> {
             proxy: Arc::new(proxy),
             url,
             outage,
-            returned: None,
+            recovery_time: None,
             unknown: 0,
             probes: 0,
         }
     }
 
-    /// How many acquires were sent to find out when the node votes again.
+    /// Returns the number of acquire requests sent to probe for recovery.
     pub(super) const fn probes(&self) -> u64 {
         self.probes
     }
 
-    /// Makes the node connect, and load its scripts.
-    pub(super) async fn warm_up(&self, node: &dyn LockNode) -> Result<(), Failed> {
+    /// Makes the node connect and load its scripts.
+    pub(super) async fn warm_up(&self, node: &dyn LockNode) -> Result<(), BoxError> {
         for operation in [ACQUIRE, EXTEND, RELEASE] {
-            expect_granted(node, "r", operation).await?;
+            check_granted(node, "r", operation).await?;
         }
         Ok(())
     }
 
-    /// Sends a request during the outage. The call must return an error, and the server must
-    /// execute the request at most once.
-    pub(super) async fn expect_error(
+    /// Checks that a request sent during the outage fails and is executed at most once.
+    pub(super) async fn check_request_fails(
         &mut self,
         node: &dyn LockNode,
         operation: Operation,
         execution: Execution,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), BoxError> {
         let before = self.server.executions(operation)?;
-        let answer = in_time(send(node, "r", operation)).await?;
-        let Err(error) = answer else {
-            return Err(format!("{operation:?} was answered in an outage: {answer:?}").into());
+        let response = with_timeout(send(node, "r", operation)).await?;
+        let Err(error) = response else {
+            return Err(
+                format!("{operation:?} got a response during the outage: {response:?}").into(),
+            );
         };
         if execution == Execution::Executed {
-            // The server may be slower than the node's timeout.
+            // The server may not execute the request until after the node has timed out.
             until("the request", || {
                 Ok(self.server.executions(operation)? > before)
             })
@@ -143,90 +145,98 @@ impl<S: Watched> Harness<S> {
         Ok(())
     }
 
-    /// Checks after the outage that the node votes again, and that a release leaves no key.
-    pub(super) async fn expect_recovery(&mut self, node: &dyn LockNode) -> Result<(), Failed> {
+    /// Checks that the node grants locks again after the outage, and that releasing them leaves no
+    /// keys.
+    pub(super) async fn check_recovery(&mut self, node: &dyn LockNode) -> Result<(), BoxError> {
         let start = time::Instant::now();
         let mut last = String::new();
         loop {
-            // A new name for each attempt, because the last one may have left a key.
+            // Use a fresh name for each probe, since the previous one may have left a key.
             self.probes += 1;
-            let answer = in_time(send(node, &format!("probe {}", self.probes), ACQUIRE)).await?;
-            ensure(start.elapsed() < RECOVERY, || {
-                format!("no vote within {RECOVERY:?}: {last}")
+            let response =
+                with_timeout(send(node, &format!("probe {}", self.probes), ACQUIRE)).await?;
+            ensure(start.elapsed() < RECOVERY_TIMEOUT, || {
+                format!("no vote within {RECOVERY_TIMEOUT:?}: {last}")
             })?;
-            match answer {
+            match response {
                 Ok(Vote::Granted { .. }) => break,
                 other => last = format!("{other:?}"),
             }
-            time::sleep(PAUSE).await;
+            time::sleep(POLL_INTERVAL).await;
         }
-        self.returned = Some(start.elapsed());
+        self.recovery_time = Some(start.elapsed());
         for probe in 1..self.probes {
-            send_until_answered(node, &format!("probe {probe}"), RELEASE).await?;
+            send_with_retry(node, &format!("probe {probe}"), RELEASE).await?;
         }
-        expect_granted(node, &format!("probe {}", self.probes), RELEASE).await?;
-        let (vote, _) = send_until_answered(node, "r", RELEASE).await?;
+        check_granted(node, &format!("probe {}", self.probes), RELEASE).await?;
+        let (vote, _) = send_with_retry(node, "r", RELEASE).await?;
         ensure(vote == Vote::granted() || vote == Vote::not_held(), || {
             format!("{vote:?}")
         })?;
         let keys = self.server.keys()?;
         ensure(keys.is_empty(), || {
-            format!("keys are left after their release: {keys:?}")
+            format!("keys remain after release: {keys:?}")
         })
     }
 
-    pub(super) async fn report(&self, most: usize) -> Result<OutageReport, Failed> {
+    pub(super) async fn report(&self, max: usize) -> Result<OutageReport, BoxError> {
         let mut connections = 0;
-        // The proxy may still be closing connections that the node has given up.
-        let has_few = || {
+        // The proxy may still be closing connections that the node has abandoned.
+        let is_within_limit = || {
             connections = self.server.connections()?;
-            Ok(connections <= most)
+            Ok(connections <= max)
         };
-        until(&format!("closing all but {most} connections"), has_few).await?;
-        let returned = self.returned.ok_or("the outage has not ended")?;
+        until(
+            &format!("all but {max} connections to close"),
+            is_within_limit,
+        )
+        .await?;
+        let recovery_time = self
+            .recovery_time
+            .ok_or("the scenario never checked for recovery")?;
         Ok(OutageReport {
             outage: self.outage,
-            returned,
+            recovery_time,
             connections,
             unknown: self.unknown,
         })
     }
 
-    pub(super) async fn expect_nothing_left(&self, tasks: usize) -> Result<(), Failed> {
-        until("the tasks of a dropped node to end", || {
+    pub(super) async fn check_no_leaks(&self, tasks: usize) -> Result<(), BoxError> {
+        until("the dropped node's tasks to exit", || {
             Ok(self::tasks() <= tasks)
         })
         .await?;
-        until("the connections of a dropped node to end", || {
+        until("the dropped node's connections to close", || {
             Ok(self.server.connections()? == 0)
         })
         .await?;
         let keys = self.server.keys()?;
-        ensure(keys.is_empty(), || format!("keys are left: {keys:?}"))
+        ensure(keys.is_empty(), || format!("leaked keys: {keys:?}"))
     }
 }
 
-/// Sends a request that a healthy server grants.
-pub(super) async fn expect_granted(
+/// Sends a request and checks that it's granted.
+pub(super) async fn check_granted(
     node: &dyn LockNode,
     name: &str,
     operation: Operation,
-) -> Result<(), Failed> {
-    let (vote, attempts) = send_until_answered(node, name, operation).await?;
+) -> Result<(), BoxError> {
+    let (vote, attempts) = send_with_retry(node, name, operation).await?;
     // If the release was retried, the first attempt may already have deleted the key.
     let granted = vote == Vote::granted() || attempts > 1 && vote == Vote::not_held();
     ensure(granted, || {
-        format!("the answer to {operation:?} was {vote:?}")
+        format!("the response to {operation:?} was {vote:?}")
     })
 }
 
-/// Sends a request, and retries after a timeout in case the machine is slow. Returns the vote and
-/// the number of attempts.
-async fn send_until_answered(
+/// Sends a request, retrying timeouts in case the machine is slow. Returns the vote and the number
+/// of attempts.
+async fn send_with_retry(
     node: &dyn LockNode,
     name: &str,
     operation: Operation,
-) -> Result<(Vote, u32), Failed> {
+) -> Result<(Vote, u32), BoxError> {
     let start = time::Instant::now();
     let mut attempts = 1;
     loop {
@@ -234,52 +244,52 @@ async fn send_until_answered(
             Ok(vote) => return Ok((vote, attempts)),
             Err(error) if error.kind() == FailureKind::TimedOut && start.elapsed() < TIMEOUT => {
                 attempts += 1;
-                time::sleep(PAUSE).await;
+                time::sleep(POLL_INTERVAL).await;
             }
             Err(error) => return Err(error.into()),
         }
     }
 }
 
-/// How many tasks this runtime has.
+/// Returns the number of live tasks on the current runtime.
 pub(super) fn tasks() -> usize {
     Handle::current().metrics().num_alive_tasks()
 }
 
-pub(super) fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> Result<(), Failed> {
-    if holds {
+pub(super) fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), BoxError> {
+    if condition {
         Ok(())
     } else {
-        Err(otherwise().into())
+        Err(message().into())
     }
 }
 
-/// Waits until `done` returns true, even on a slow machine.
+/// Polls `done` until it returns `true`, failing after [`TIMEOUT`].
 pub(super) async fn until(
     what: &str,
-    mut done: impl FnMut() -> Result<bool, Failed>,
-) -> Result<(), Failed> {
+    mut done: impl FnMut() -> Result<bool, BoxError>,
+) -> Result<(), BoxError> {
     let start = time::Instant::now();
     while !done()? {
         ensure(start.elapsed() < TIMEOUT, || {
-            format!("{what} took longer than a minute")
+            format!("timed out waiting for {what}")
         })?;
-        time::sleep(PAUSE).await;
+        time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Checks that a call returns.
-pub(super) async fn in_time<T>(call: impl Future<Output = T>) -> Result<T, Failed> {
-    let ended = time::timeout(TIMEOUT, call).await;
-    ended.map_err(|_| "a call did not return within a minute".into())
+/// Awaits `call`, failing after [`TIMEOUT`].
+pub(super) async fn with_timeout<T>(call: impl Future<Output = T>) -> Result<T, BoxError> {
+    let result = time::timeout(TIMEOUT, call).await;
+    result.map_err(|_| "a call did not return within a minute".into())
 }
 
 const TOKEN: &str = "token-of-the-test";
 pub(super) const PASSWORD: &str = "passw0rd";
-/// No key expires during the test.
+/// Long enough that no key expires during a test.
 const LONG: Ttl = Ttl::MAX;
 /// Far longer than a reconnect takes, and far shorter than [`TIMEOUT`].
-const RECOVERY: Duration = Duration::from_secs(20);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
-pub(super) const PAUSE: Duration = Duration::from_millis(5);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);

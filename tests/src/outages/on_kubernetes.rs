@@ -1,4 +1,4 @@
-//! Kubernetes in the outage tests.
+//! Kubernetes support for the outage tests.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -6,8 +6,8 @@ use redlock_core::{LockNode, Operation};
 use serde_json::Value;
 
 use super::{
-    Failed, Outage,
-    harness::{ACQUIRE, EXTEND, Execution, Harness, Watched},
+    BoxError, Outage,
+    harness::{ACQUIRE, EXTEND, Execution, Harness, InstrumentedServer},
 };
 use crate::{
     backend::BackendServer,
@@ -16,14 +16,15 @@ use crate::{
 
 pub(super) struct Leases {
     server: Kubernetes,
-    /// The version from which on changes are counted.
+    /// The resource version from which changes are counted.
     start: String,
 }
 
-/// Without `list` and `delete`, no sweep can come between a read and the swap that a test counts.
+/// Omits `list` and `delete`, so that a sweep can't run between a read and the compare-and-swap
+/// being counted.
 const VERBS: &[&str] = &["get", "create", "update"];
 
-pub(super) fn prepare(outage: Outage) -> Result<Harness<Leases>, Failed> {
+pub(super) fn prepare(outage: Outage) -> Result<Harness<Leases>, BoxError> {
     let server = match outage {
         Outage::AbsentAtStart | Outage::Killed | Outage::Hung => Kubernetes::start()?,
         _ => Kubernetes::shared()?,
@@ -43,16 +44,16 @@ pub(super) fn prepare(outage: Outage) -> Result<Harness<Leases>, Failed> {
     Ok(Harness::new(outage, Leases { server, start }, proxy, url))
 }
 
-impl Watched for Leases {
-    /// The swap of a release does not contain the token.
-    const IN_EACH_WRITE: &str = "PUT /";
+impl InstrumentedServer for Leases {
+    /// Matches the HTTP method, because the record written by a release doesn't contain the token.
+    const WRITE_MARKER: &str = "PUT /";
     const CLOCK_RESOLUTION: Duration = Duration::from_secs(1);
 
     fn process(&mut self) -> &mut dyn BackendServer {
         &mut self.server
     }
 
-    fn executions(&self, operation: Operation) -> Result<u64, Failed> {
+    fn executions(&self, operation: Operation) -> Result<u64, BoxError> {
         let wanted = match operation {
             ACQUIRE => (false, true),
             EXTEND => (true, true),
@@ -72,33 +73,33 @@ impl Watched for Leases {
         Ok(count)
     }
 
-    fn keys(&self) -> Result<Vec<String>, Failed> {
+    fn keys(&self) -> Result<Vec<String>, BoxError> {
         let leases = self.server.admin().list(self.server.namespace())?;
         Ok(leases.iter().filter_map(held_name).collect())
     }
 
-    fn connections(&self) -> Result<usize, Failed> {
+    fn connections(&self) -> Result<usize, BoxError> {
         Ok(self.server.connections()?)
     }
 
-    async fn run_own_outage(
+    async fn run_backend_outage(
         outage: Outage,
         harness: &mut Harness<Self>,
         node: &dyn LockNode,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), BoxError> {
         if outage != Outage::WrongPassword {
             return Err("this outage is not defined for Kubernetes".into());
         }
-        // An account has no password, but it can lack its Role.
+        // Service accounts have no password, so missing permissions stand in for a wrong one.
         harness
-            .expect_error(node, ACQUIRE, Execution::NotExecuted)
+            .check_request_fails(node, ACQUIRE, Execution::NotExecuted)
             .await?;
         harness.server.server.allow_only(VERBS)?;
-        harness.expect_recovery(node).await
+        harness.check_recovery(node).await
     }
 }
 
-/// The name of the lock, if this Lease is that of a held one.
+/// Returns the lock's name if `lease` represents a held lock.
 fn held_name(lease: &Value) -> Option<String> {
     let record = lease["metadata"]["annotations"]["redlocks/record"].as_str()?;
     let name = record.split(' ').nth(1)?;

@@ -1,4 +1,4 @@
-//! MySQL in the outage tests.
+//! MySQL support for the outage tests.
 
 use std::mem;
 
@@ -6,12 +6,12 @@ use redlock_core::{LockNode, Operation};
 use redlocks::mysql::MySqlStore;
 
 use super::{
-    Failed, Outage,
-    harness::{ACQUIRE, EXTEND, Execution, Harness, PASSWORD, Watched, ensure},
+    BoxError, Outage,
+    harness::{ACQUIRE, EXTEND, Execution, Harness, InstrumentedServer, PASSWORD, ensure},
 };
 use crate::{backend::BackendServer, mysql::MySql};
 
-pub(super) fn prepare(outage: Outage) -> Result<Harness<MySql>, Failed> {
+pub(super) fn prepare(outage: Outage) -> Result<Harness<MySql>, BoxError> {
     let server = start()?;
     let proxy = server.proxy()?;
     let mut url = proxy.url();
@@ -22,8 +22,9 @@ pub(super) fn prepare(outage: Outage) -> Result<Harness<MySql>, Failed> {
     Ok(Harness::new(outage, server, proxy, url))
 }
 
-/// Starts a server that records for each swap whether the lock was held before it and after it.
-fn start() -> Result<MySql, Failed> {
+/// Starts a server with triggers that record whether the lock was held before and after each
+/// compare-and-swap.
+fn start() -> Result<MySql, BoxError> {
     let server = MySql::start()?;
     server.sql(&MySqlStore::open(server.url())?.setup_sql())?;
     server.sql(
@@ -33,7 +34,8 @@ fn start() -> Result<MySql, Failed> {
         CREATE TRIGGER updated AFTER UPDATE ON redlocks FOR EACH ROW
             INSERT INTO swaps VALUES (OLD.data LIKE '% held,%', NEW.data LIKE '% held,%')",
     )?;
-    // If the sweep deleted a row between a read and its swap, that swap would not be recorded.
+    // Protect rows from the sweep. If it deleted one between a read and the following
+    // compare-and-swap, the swap wouldn't be recorded.
     for change in ["INSERT", "UPDATE"] {
         server.sql(&format!(
             "CREATE TRIGGER keep_at_{change} BEFORE {change} ON redlocks FOR EACH ROW
@@ -44,12 +46,12 @@ fn start() -> Result<MySql, Failed> {
     Ok(server)
 }
 
-impl Watched for MySql {
+impl InstrumentedServer for MySql {
     fn process(&mut self) -> &mut dyn BackendServer {
         self
     }
 
-    fn executions(&self, operation: Operation) -> Result<u64, Failed> {
+    fn executions(&self, operation: Operation) -> Result<u64, BoxError> {
         let change = match operation {
             ACQUIRE => "NOT was_held AND is_held",
             EXTEND => "was_held AND is_held",
@@ -59,21 +61,21 @@ impl Watched for MySql {
         Ok(count.parse()?)
     }
 
-    fn keys(&self) -> Result<Vec<String>, Failed> {
+    fn keys(&self) -> Result<Vec<String>, BoxError> {
         let held = self.sql("SELECT data FROM redlocks WHERE data LIKE '% held,%'")?;
         let names = held.lines().filter_map(|record| record.split(' ').nth(1));
         Ok(names.map(str::to_owned).collect())
     }
 
-    fn connections(&self) -> Result<usize, Failed> {
+    fn connections(&self) -> Result<usize, BoxError> {
         Ok(self.connections()?.len())
     }
 
-    async fn run_own_outage(
+    async fn run_backend_outage(
         outage: Outage,
         harness: &mut Harness<Self>,
         node: &dyn LockNode,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), BoxError> {
         match outage {
             Outage::WrongPassword => wrong_password(harness, node).await,
             Outage::Replica => replica(harness, node).await,
@@ -83,39 +85,37 @@ impl Watched for MySql {
     }
 }
 
-async fn wrong_password(harness: &mut Harness<MySql>, node: &dyn LockNode) -> Result<(), Failed> {
+async fn wrong_password(harness: &mut Harness<MySql>, node: &dyn LockNode) -> Result<(), BoxError> {
     harness
-        .expect_error(node, ACQUIRE, Execution::NotExecuted)
+        .check_request_fails(node, ACQUIRE, Execution::NotExecuted)
         .await?;
     let correction = format!("ALTER USER app IDENTIFIED BY '{PASSWORD}'");
     harness.server.sql(&correction)?;
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }
 
-async fn replica(harness: &mut Harness<MySql>, node: &dyn LockNode) -> Result<(), Failed> {
+async fn replica(harness: &mut Harness<MySql>, node: &dyn LockNode) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     harness.server.sql("SET GLOBAL read_only = 1")?;
     for operation in [ACQUIRE, EXTEND] {
         harness
-            .expect_error(node, operation, Execution::NotExecuted)
+            .check_request_fails(node, operation, Execution::NotExecuted)
             .await?;
     }
     harness.server.sql("SET GLOBAL read_only = 0")?;
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }
 
-/// The old primary keeps its connections, and is read-only.
-async fn failover(harness: &mut Harness<MySql>, node: &dyn LockNode) -> Result<(), Failed> {
+/// Fails over to a new server. The old primary becomes read-only but keeps its connections open.
+async fn failover(harness: &mut Harness<MySql>, node: &dyn LockNode) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     let mut old = start()?;
     mem::swap(&mut harness.server, &mut old);
-    harness.proxy.lead_to_port(harness.server.port());
+    harness.proxy.redirect_to_port(harness.server.port());
     old.sql("SET GLOBAL read_only = 1")?;
     let before = old.executions(ACQUIRE)?;
-    // The read fails, and is repeated on a new connection.
-    harness.expect_recovery(node).await?;
+    // The read fails and is retried on a new connection.
+    harness.check_recovery(node).await?;
     let has_written = old.executions(ACQUIRE)? > before;
-    ensure(!has_written, || {
-        "the old primary has granted a lock".to_owned()
-    })
+    ensure(!has_written, || "the old primary granted a lock".to_owned())
 }

@@ -1,26 +1,26 @@
-//! PostgreSQL in the outage tests.
+//! PostgreSQL support for the outage tests.
 
 use std::{fs, mem};
 
 use redlock_core::{LockNode, Operation};
 
 use super::{
-    Failed, Outage, Route,
-    harness::{ACQUIRE, EXTEND, Execution, Harness, PASSWORD, Watched},
+    BoxError, Outage, Route,
+    harness::{ACQUIRE, EXTEND, Execution, Harness, InstrumentedServer, PASSWORD},
 };
 use crate::{
     backend::BackendServer,
     postgres::{self, PgBouncer, Postgres, PostgresOptions},
 };
 
-/// A server, and possibly a pooler in front of it. The pooler keeps running when the server fails.
+/// A server with an optional pooler, which keeps running when the server fails.
 pub(super) struct Database {
     pooler: Option<PgBouncer>,
     process: Postgres,
     route: Route,
 }
 
-pub(super) fn prepare(outage: Outage, route: Route) -> Result<Harness<Database>, Failed> {
+pub(super) fn prepare(outage: Outage, route: Route) -> Result<Harness<Database>, BoxError> {
     let database = Database::start(route)?;
     let proxy = match &database.pooler {
         Some(pooler) => pooler.proxy()?,
@@ -39,8 +39,8 @@ pub(super) fn prepare(outage: Outage, route: Route) -> Result<Harness<Database>,
 }
 
 impl Database {
-    fn start(route: Route) -> Result<Self, Failed> {
-        // The server logs each statement when it has succeeded.
+    fn start(route: Route) -> Result<Self, BoxError> {
+        // Log every statement that completes successfully.
         let options = PostgresOptions::new().set("log_min_duration_statement", "0");
         let process = options.start()?;
         let pooler = match route {
@@ -60,19 +60,19 @@ impl Database {
     }
 }
 
-impl Watched for Database {
+impl InstrumentedServer for Database {
     fn process(&mut self) -> &mut dyn BackendServer {
         &mut self.process
     }
 
-    fn executions(&self, operation: Operation) -> Result<u64, Failed> {
+    fn executions(&self, operation: Operation) -> Result<u64, BoxError> {
         let name = match operation {
             ACQUIRE => "acquire",
             EXTEND => "extend",
             _ => "release",
         };
         let request = format!(r#""op":"{name}""#);
-        // The line after a statement has its parameter.
+        // A statement's parameter is logged on the following line.
         let log = self.process.log();
         let statements = log.split("execute <unnamed>: CALL").skip(1);
         let parameters = statements.filter_map(|rest| rest.lines().nth(1));
@@ -82,8 +82,8 @@ impl Watched for Database {
         Ok(count.try_into()?)
     }
 
-    fn keys(&self) -> Result<Vec<String>, Failed> {
-        // A request is logged before its commit. The table lock waits for that commit.
+    fn keys(&self) -> Result<Vec<String>, BoxError> {
+        // Requests are logged before they commit, so take a table lock to wait for the commit.
         if self
             .process
             .sql("SELECT to_regclass('redlocks.locks')")?
@@ -96,18 +96,18 @@ impl Watched for Database {
         Ok(self.process.sql(sql)?.lines().map(str::to_owned).collect())
     }
 
-    fn connections(&self) -> Result<usize, Failed> {
+    fn connections(&self) -> Result<usize, BoxError> {
         Ok(match &self.pooler {
             Some(pooler) => pooler.connections()?,
             None => self.process.connections()?,
         })
     }
 
-    async fn run_own_outage(
+    async fn run_backend_outage(
         outage: Outage,
         harness: &mut Harness<Self>,
         node: &dyn LockNode,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), BoxError> {
         match outage {
             Outage::WrongPassword => wrong_password(harness, node).await,
             Outage::Replica => standby(harness, node).await,
@@ -120,33 +120,34 @@ impl Watched for Database {
 async fn wrong_password(
     harness: &mut Harness<Database>,
     node: &dyn LockNode,
-) -> Result<(), Failed> {
+) -> Result<(), BoxError> {
     harness
-        .expect_error(node, ACQUIRE, Execution::NotExecuted)
+        .check_request_fails(node, ACQUIRE, Execution::NotExecuted)
         .await?;
     let correction = format!("ALTER ROLE app PASSWORD '{PASSWORD}'");
     harness.server.process.sql(&correction)?;
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }
 
-async fn standby(harness: &mut Harness<Database>, node: &dyn LockNode) -> Result<(), Failed> {
+async fn standby(harness: &mut Harness<Database>, node: &dyn LockNode) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     harness.server.process.make_standby()?;
-    // The first request may fail only because the restart has closed the connection.
+    // Send several requests, since the first may fail just because the restart closed the
+    // connection.
     for operation in [ACQUIRE, EXTEND, ACQUIRE] {
         harness
-            .expect_error(node, operation, Execution::NotExecuted)
+            .check_request_fails(node, operation, Execution::NotExecuted)
             .await?;
     }
     harness.server.process.promote()?;
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }
 
-/// The old primary keeps its connections, and rejects writes.
-async fn failover(harness: &mut Harness<Database>, node: &dyn LockNode) -> Result<(), Failed> {
+/// Fails over to a new server. The old primary becomes read-only but keeps its connections open.
+async fn failover(harness: &mut Harness<Database>, node: &dyn LockNode) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     let mut other = Database::start(harness.server.route)?;
-    // A standby has the objects of its primary.
+    // Copy the schema, which a real standby would have replicated.
     let dump = harness
         .server
         .process
@@ -161,12 +162,12 @@ async fn failover(harness: &mut Harness<Database>, node: &dyn LockNode) -> Resul
         .arg("--file")
         .arg(file)
         .output()?;
-    harness.proxy.lead_to_port(other.port());
+    harness.proxy.redirect_to_port(other.port());
     let old = &harness.server.process;
     old.set("default_transaction_read_only", "on")?;
     harness
-        .expect_error(node, ACQUIRE, Execution::NotExecuted)
+        .check_request_fails(node, ACQUIRE, Execution::NotExecuted)
         .await?;
     mem::swap(&mut harness.server, &mut other);
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }

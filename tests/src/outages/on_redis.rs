@@ -1,4 +1,4 @@
-//! Redis in the outage tests.
+//! Redis support for the outage tests.
 
 use std::{mem, time::Instant};
 
@@ -8,10 +8,10 @@ use redlock_testkit::NodeExt;
 use tokio::time::sleep;
 
 use super::{
-    Failed, Outage,
+    BoxError, Outage,
     harness::{
-        ACQUIRE, EXTEND, Execution, Harness, PASSWORD, PAUSE, TIMEOUT, Watched, ensure, in_time,
-        until,
+        ACQUIRE, EXTEND, Execution, Harness, InstrumentedServer, PASSWORD, POLL_INTERVAL, TIMEOUT,
+        ensure, until, with_timeout,
     },
 };
 use crate::{
@@ -24,7 +24,7 @@ pub(super) struct Redis {
     fake: FakeServer,
 }
 
-pub(super) fn prepare(outage: Outage) -> Result<Harness<Redis>, Failed> {
+pub(super) fn prepare(outage: Outage) -> Result<Harness<Redis>, BoxError> {
     let mut options = Options::new();
     if outage == Outage::WrongPassword {
         options = options.password(PASSWORD);
@@ -33,7 +33,7 @@ pub(super) fn prepare(outage: Outage) -> Result<Harness<Redis>, Failed> {
     let proxy = Proxy::start(&process)?;
     let fake = FakeServer::start(&process)?;
     if outage == Outage::WrongPassword {
-        // The URL of the proxy contains the old password.
+        // The proxy's URL still contains the old password.
         process.set_password("another")?;
     }
     let url = match outage {
@@ -43,12 +43,12 @@ pub(super) fn prepare(outage: Outage) -> Result<Harness<Redis>, Failed> {
     Ok(Harness::new(outage, Redis { process, fake }, proxy, url))
 }
 
-impl Watched for Redis {
+impl InstrumentedServer for Redis {
     fn process(&mut self) -> &mut dyn BackendServer {
         &mut self.process
     }
 
-    fn executions(&self, operation: Operation) -> Result<u64, Failed> {
+    fn executions(&self, operation: Operation) -> Result<u64, BoxError> {
         Ok(self.process.calls(match operation {
             ACQUIRE => "set",
             EXTEND => "pexpire",
@@ -56,19 +56,19 @@ impl Watched for Redis {
         })?)
     }
 
-    fn keys(&self) -> Result<Vec<String>, Failed> {
+    fn keys(&self) -> Result<Vec<String>, BoxError> {
         Ok(self.process.keys()?)
     }
 
-    fn connections(&self) -> Result<usize, Failed> {
+    fn connections(&self) -> Result<usize, BoxError> {
         Ok(self.process.connections()?.len())
     }
 
-    async fn run_own_outage(
+    async fn run_backend_outage(
         outage: Outage,
         harness: &mut Harness<Self>,
         node: &dyn LockNode,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), BoxError> {
         match outage {
             Outage::WrongPassword => wrong_password(harness, node).await,
             Outage::Replica => replica(harness, node).await,
@@ -80,79 +80,82 @@ impl Watched for Redis {
     }
 }
 
-async fn wrong_password(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), Failed> {
+async fn wrong_password(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), BoxError> {
     harness
-        .expect_error(node, ACQUIRE, Execution::NotExecuted)
+        .check_request_fails(node, ACQUIRE, Execution::NotExecuted)
         .await?;
     harness.server.process.set_password(PASSWORD)?;
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }
 
-async fn replica(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), Failed> {
+async fn replica(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     let master = Server::start()?;
     harness.server.process.replicate(&master)?;
     harness
-        .expect_error(node, ACQUIRE, Execution::NotExecuted)
+        .check_request_fails(node, ACQUIRE, Execution::NotExecuted)
         .await?;
     harness.server.process.promote()?;
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }
 
-async fn failover(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), Failed> {
+async fn failover(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     let mut other = Server::start()?;
     harness.proxy.redirect_to(&other);
     harness.server.process.make_read_only()?;
     harness
-        .expect_error(node, ACQUIRE, Execution::NotExecuted)
+        .check_request_fails(node, ACQUIRE, Execution::NotExecuted)
         .await?;
     mem::swap(&mut harness.server.process, &mut other);
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }
 
 async fn rejected_subscriptions(
     harness: &mut Harness<Redis>,
     node: &dyn LockNode,
-) -> Result<(), Failed> {
+) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     if node.info().supports(Capability::Notifications) {
         let name = Resource::new("r")?;
         let connections = harness.server.connections()?;
         let loading = FakeReply::Bytes(b"-LOADING Redis is loading the dataset in memory\r\n");
         harness.server.fake.set_reply("SUBSCRIBE", loading);
-        let rejected = in_time(node.subscribe_to(&name, None)).await?.is_err();
+        let rejected = with_timeout(node.subscribe_to(&name, None)).await?.is_err();
         ensure(rejected, || {
             "a rejected subscription was reported as confirmed".to_owned()
         })?;
         harness.server.fake.forward_all();
         let start = Instant::now();
         let mut notifications = loop {
-            match in_time(node.subscribe_to(&name, None)).await? {
+            match with_timeout(node.subscribe_to(&name, None)).await? {
                 Ok(notifications) => break notifications,
                 Err(error) => ensure(start.elapsed() < TIMEOUT, || error.to_string())?,
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         };
-        while let Err(error) = in_time(node.notify(&name)).await? {
+        while let Err(error) = with_timeout(node.notify(&name)).await? {
             let is_slow = error.kind() == FailureKind::TimedOut && start.elapsed() < TIMEOUT;
             ensure(is_slow, || error.to_string())?;
         }
-        let notification = in_time(notifications.next()).await?;
+        let notification = with_timeout(notifications.next()).await?;
         ensure(notification.is_some(), || {
-            "the subscription has ended".to_owned()
+            "the subscription closed early".to_owned()
         })?;
         drop(notifications);
         let server = &harness.server;
-        until("the subscription to end", || {
+        until("the subscription to close", || {
             Ok(server.connections()? <= connections)
         })
         .await?;
     }
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }
 
-async fn rejected_queries(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), Failed> {
+async fn rejected_queries(
+    harness: &mut Harness<Redis>,
+    node: &dyn LockNode,
+) -> Result<(), BoxError> {
     for command in ["CLIENT", "INFO", "SCRIPT"] {
         harness
             .server
@@ -160,5 +163,5 @@ async fn rejected_queries(harness: &mut Harness<Redis>, node: &dyn LockNode) -> 
             .set_reply(command, FakeReply::QuotedArguments);
     }
     harness.warm_up(node).await?;
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }

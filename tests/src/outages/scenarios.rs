@@ -1,4 +1,4 @@
-//! What happens in the outages that are the same for each kind of server.
+//! The outage scenarios that are common to all backends.
 
 use std::{
     future::Future,
@@ -11,10 +11,10 @@ use redlock_core::{LockNode, Operation, Redlock};
 use tokio::time::sleep;
 
 use super::{
-    Failed, Outage,
+    BoxError, Outage,
     harness::{
-        ACQUIRE, EXTEND, Execution, Harness, PAUSE, RELEASE, TIMEOUT, Watched, ensure,
-        expect_granted, in_time, send, until,
+        ACQUIRE, EXTEND, Execution, Harness, InstrumentedServer, POLL_INTERVAL, RELEASE, TIMEOUT,
+        check_granted, ensure, send, until, with_timeout,
     },
 };
 
@@ -25,22 +25,22 @@ use crate::{
 
 pub(super) async fn run(
     outage: Outage,
-    harness: &mut Harness<impl Watched>,
+    harness: &mut Harness<impl InstrumentedServer>,
     shared: &Arc<dyn LockNode>,
-) -> Result<(), Failed> {
+) -> Result<(), BoxError> {
     let node = &**shared;
     match outage {
         Outage::AbsentAtStart => absent_at_start(harness, node).await,
         Outage::Killed => killed(harness, node).await,
         Outage::Hung => hung(harness, node).await,
         Outage::Refused => refused(harness, node).await,
-        Outage::CutInReply => cut_in_reply(harness, node).await,
+        Outage::CutMidReply => cut_mid_reply(harness, node).await,
         Outage::LostReplies => lost_replies(harness, node).await,
         Outage::LostRequests => lost_requests(harness, node).await,
         Outage::LateRequest => late_request(harness, node).await,
-        Outage::Distant => {
+        Outage::HighLatency => {
             harness.proxy.heal()?;
-            harness.expect_recovery(node).await
+            harness.check_recovery(node).await
         }
         Outage::ClosedWhileIdle => closed_while_idle(harness, node).await,
         Outage::DeadConnection => dead_connection(harness, node).await,
@@ -49,83 +49,92 @@ pub(super) async fn run(
         | Outage::Replica
         | Outage::Failover
         | Outage::RejectedSubscriptions
-        | Outage::RejectedQueries => Watched::run_own_outage(outage, harness, node).await,
+        | Outage::RejectedQueries => {
+            InstrumentedServer::run_backend_outage(outage, harness, node).await
+        }
     }
 }
 
 async fn absent_at_start(
-    harness: &mut Harness<impl Watched>,
+    harness: &mut Harness<impl InstrumentedServer>,
     node: &dyn LockNode,
-) -> Result<(), Failed> {
-    expect_no_answer(node).await?;
+) -> Result<(), BoxError> {
+    check_acquire_fails(node).await?;
     harness.server.process().restart()?;
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }
 
-async fn killed(harness: &mut Harness<impl Watched>, node: &dyn LockNode) -> Result<(), Failed> {
+async fn killed(
+    harness: &mut Harness<impl InstrumentedServer>,
+    node: &dyn LockNode,
+) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     harness.server.process().kill();
-    expect_no_answer(node).await?;
+    check_acquire_fails(node).await?;
     harness.server.process().restart()?;
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }
 
-async fn hung(harness: &mut Harness<impl Watched>, node: &dyn LockNode) -> Result<(), Failed> {
+async fn hung(
+    harness: &mut Harness<impl InstrumentedServer>,
+    node: &dyn LockNode,
+) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     let before = harness.server.executions(ACQUIRE)?;
-    harness.server.process().stop();
-    expect_no_answer(node).await?;
+    harness.server.process().suspend();
+    check_acquire_fails(node).await?;
     harness.server.process().resume();
-    harness.expect_recovery(node).await?;
+    harness.check_recovery(node).await?;
     let count = harness.server.executions(ACQUIRE)? - before;
-    // One acquire was sent during the outage. The others are the probes after it.
+    // One acquire was sent during the outage, and the rest are recovery probes.
     let sent = 1 + harness.probes();
     ensure(count <= sent, || {
-        format!("{sent} acquires were sent, and {count} executed")
+        format!("{sent} acquires were sent, but {count} were executed")
     })
 }
 
-async fn refused(harness: &mut Harness<impl Watched>, node: &dyn LockNode) -> Result<(), Failed> {
+async fn refused(
+    harness: &mut Harness<impl InstrumentedServer>,
+    node: &dyn LockNode,
+) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     harness.proxy.refuse();
     harness.proxy.cut();
     for operation in [ACQUIRE, EXTEND, RELEASE] {
         harness
-            .expect_error(node, operation, Execution::NotExecuted)
+            .check_request_fails(node, operation, Execution::NotExecuted)
             .await?;
     }
     harness.proxy.heal()?;
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }
 
-async fn cut_in_reply<S: Watched>(
+async fn cut_mid_reply<S: InstrumentedServer>(
     harness: &mut Harness<S>,
     node: &dyn LockNode,
-) -> Result<(), Failed> {
-    for operation in [ACQUIRE, EXTEND, RELEASE] {
-        prepare(harness, node, operation).await?;
-        harness.proxy.on_request_containing(
-            S::IN_EACH_WRITE,
-            Direction::Replies,
-            Flow::CutAfter(1),
-        );
-        harness
-            .expect_error(node, operation, Execution::Executed)
-            .await?;
-        harness.expect_recovery(node).await?;
-    }
-    Ok(())
-}
-
-async fn lost_replies<S: Watched>(
-    harness: &mut Harness<S>,
-    node: &dyn LockNode,
-) -> Result<(), Failed> {
+) -> Result<(), BoxError> {
     for operation in [ACQUIRE, EXTEND, RELEASE] {
         prepare(harness, node, operation).await?;
         harness
             .proxy
-            .on_request_containing(S::IN_EACH_WRITE, Direction::Replies, Flow::Drop);
+            .on_request_containing(S::WRITE_MARKER, Direction::Replies, Flow::CutAfter(1));
+        harness
+            .check_request_fails(node, operation, Execution::Executed)
+            .await?;
+        harness.check_recovery(node).await?;
+    }
+    Ok(())
+}
+
+async fn lost_replies<S: InstrumentedServer>(
+    harness: &mut Harness<S>,
+    node: &dyn LockNode,
+) -> Result<(), BoxError> {
+    for operation in [ACQUIRE, EXTEND, RELEASE] {
+        prepare(harness, node, operation).await?;
+        harness
+            .proxy
+            .on_request_containing(S::WRITE_MARKER, Direction::Replies, Flow::Drop);
         let lost = harness.proxy.traffic().replies.lost;
         let proxy = Arc::clone(&harness.proxy);
         let reset = async {
@@ -134,21 +143,21 @@ async fn lost_replies<S: Watched>(
             })
             .await?;
             proxy.cut();
-            proxy.heal().map_err(Failed::from)
+            proxy.heal().map_err(BoxError::from)
         };
-        let error = harness.expect_error(node, operation, Execution::Executed);
+        let error = harness.check_request_fails(node, operation, Execution::Executed);
         let (failed, reset) = future::join(error, reset).await;
         reset?;
         failed?;
-        harness.expect_recovery(node).await?;
+        harness.check_recovery(node).await?;
     }
     Ok(())
 }
 
 async fn lost_requests(
-    harness: &mut Harness<impl Watched>,
+    harness: &mut Harness<impl InstrumentedServer>,
     node: &dyn LockNode,
-) -> Result<(), Failed> {
+) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     for new_connections in [false, true] {
         harness.proxy.set(Direction::Requests, Flow::Drop);
@@ -156,36 +165,36 @@ async fn lost_requests(
             harness.proxy.cut();
         }
         harness
-            .expect_error(node, ACQUIRE, Execution::NotExecuted)
+            .check_request_fails(node, ACQUIRE, Execution::NotExecuted)
             .await?;
         harness.proxy.heal()?;
-        harness.expect_recovery(node).await?;
+        harness.check_recovery(node).await?;
     }
     Ok(())
 }
 
-/// No node can stop a late acquire from leaving a key until it expires or is released again.
-/// However, the node must not send the request twice.
-async fn late_request<S: Watched>(
+/// Checks that a delayed acquire isn't sent twice. When it finally arrives, it unavoidably leaves a
+/// key until that key expires or is released again.
+async fn late_request<S: InstrumentedServer>(
     harness: &mut Harness<S>,
     node: &dyn LockNode,
-) -> Result<(), Failed> {
+) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     harness
         .proxy
-        .on_request_containing(S::IN_EACH_WRITE, Direction::Requests, Flow::Hold);
+        .on_request_containing(S::WRITE_MARKER, Direction::Requests, Flow::Hold);
     let proxy = Arc::clone(&harness.proxy);
     let strand = async {
         until("the request", || Ok(!proxy.is_armed())).await?;
         proxy.strand();
         proxy.set(Direction::Requests, Flow::Pass);
-        Ok::<_, Failed>(())
+        Ok::<_, BoxError>(())
     };
-    let error = harness.expect_error(node, ACQUIRE, Execution::NotExecuted);
+    let error = harness.check_request_fails(node, ACQUIRE, Execution::NotExecuted);
     let (failed, stranded) = future::join(error, strand).await;
     stranded?;
     failed?;
-    harness.expect_recovery(node).await?;
+    harness.check_recovery(node).await?;
 
     let before = harness.server.executions(ACQUIRE)?;
     harness.proxy.deliver();
@@ -194,26 +203,26 @@ async fn late_request<S: Watched>(
     })
     .await?;
     let keys = harness.server.keys()?;
-    ensure(keys == ["r"], || {
-        format!("the late request has left {keys:?}")
-    })?;
-    harness.expect_recovery(node).await
+    ensure(keys == ["r"], || format!("the late request left {keys:?}"))?;
+    harness.check_recovery(node).await
 }
 
-/// Acquires a program's first lock with the default settings. Connecting takes longer than the node
-/// timeout, and must not count towards it.
-pub(super) async fn first_locks_on_a_distant_server<C, F>(
-    harness: &Harness<impl Watched>,
+/// Checks that a new client with default settings can acquire its first lock over a high-latency
+/// link.
+pub(super) async fn first_lock_with_high_latency<C, F>(
+    harness: &Harness<impl InstrumentedServer>,
     connect: &C,
-) -> Result<(), Failed>
+) -> Result<(), BoxError>
 where
     C: Fn(String) -> F,
-    F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
+    F: Future<Output = Result<Arc<dyn LockNode>, BoxError>>,
 {
     harness
         .proxy
-        .set(Direction::Requests, Flow::Delay(DISTANCE));
-    harness.proxy.set(Direction::Replies, Flow::Delay(DISTANCE));
+        .set(Direction::Requests, Flow::Delay(ONE_WAY_LATENCY));
+    harness
+        .proxy
+        .set(Direction::Replies, Flow::Delay(ONE_WAY_LATENCY));
     for waits in [false, true] {
         let start = Instant::now();
         loop {
@@ -228,13 +237,13 @@ where
             if let Ok(Some(guard)) = first {
                 guard.release().await;
                 // The release may have timed out. Its key must be gone before the next step.
-                in_time(redlock.flush(FLUSH_TIMEOUT)).await?;
+                with_timeout(redlock.flush(FLUSH_TIMEOUT)).await?;
                 break;
             }
-            // On a busy machine, the answer may be late. Retry with a new node, which has to
-            // connect again.
+            // The response may be late on a loaded machine. Retry with a new node, so that it has
+            // to connect from scratch.
             ensure(start.elapsed() < TIMEOUT, || {
-                format!("the first lock: {first:?}")
+                format!("failed to acquire the first lock: {first:?}")
             })?;
         }
     }
@@ -242,90 +251,91 @@ where
 }
 
 async fn closed_while_idle(
-    harness: &mut Harness<impl Watched>,
+    harness: &mut Harness<impl InstrumentedServer>,
     node: &dyn LockNode,
-) -> Result<(), Failed> {
+) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     harness.proxy.cut();
     sleep(IDLE).await;
-    expect_granted(node, "r", ACQUIRE).await?;
-    harness.expect_recovery(node).await
+    check_granted(node, "r", ACQUIRE).await?;
+    harness.check_recovery(node).await
 }
 
 async fn dead_connection(
-    harness: &mut Harness<impl Watched>,
+    harness: &mut Harness<impl InstrumentedServer>,
     node: &dyn LockNode,
-) -> Result<(), Failed> {
+) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     harness.proxy.freeze();
     let start = Instant::now();
     // A node may wait a few seconds before it reconnects, so that new requests do not overtake
     // those on the old connection.
-    while let Err(error) = in_time(send(node, "r", ACQUIRE)).await? {
+    while let Err(error) = with_timeout(send(node, "r", ACQUIRE)).await? {
         ensure(start.elapsed() < TIMEOUT, || {
-            format!("the connection is not replaced: {error}")
+            format!("the connection was not replaced: {error}")
         })?;
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
     harness.proxy.cut();
-    harness.expect_recovery(node).await
+    harness.check_recovery(node).await
 }
 
-/// The redlock drops each call after its node timeout, so the node never sees one of them time out.
+/// Checks that a dead connection is replaced even though the node never sees a timeout, because the
+/// client cancels each call first.
 async fn dead_connection_while_reading(
-    harness: &mut Harness<impl Watched>,
+    harness: &mut Harness<impl InstrumentedServer>,
     node: &Arc<dyn LockNode>,
-) -> Result<(), Failed> {
+) -> Result<(), BoxError> {
     harness.warm_up(&**node).await?;
     let redlock = Redlock::builder()
         .node(Arc::clone(node))
-        .node_timeout(SHORT_WAIT)
+        .node_timeout(SHORT_NODE_TIMEOUT)
         .build()?;
     let election = redlock.leader("r");
     harness.proxy.freeze();
     let start = Instant::now();
     let mut failures = 0;
-    while let Err(error) = in_time(election.current_leader()).await? {
+    while let Err(error) = with_timeout(election.current_leader()).await? {
         ensure(start.elapsed() < TIMEOUT, || {
-            format!("the connection is not replaced: {error}")
+            format!("the connection was not replaced: {error}")
         })?;
         failures += 1;
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
     ensure(failures > 0, || {
-        "a read was answered on a dead connection".to_owned()
+        "a read succeeded on a dead connection".to_owned()
     })?;
     harness.proxy.cut();
-    harness.expect_recovery(&**node).await
+    harness.check_recovery(&**node).await
 }
 
-/// Sets up the key so that the next request with this operation is granted.
-async fn prepare<S: Watched>(
+/// Puts the key in a state where `operation` will be granted.
+async fn prepare<S: InstrumentedServer>(
     harness: &Harness<S>,
     node: &dyn LockNode,
     operation: Operation,
-) -> Result<(), Failed> {
+) -> Result<(), BoxError> {
     harness.warm_up(node).await?;
     if operation != ACQUIRE {
-        expect_granted(node, "r", ACQUIRE).await?;
+        check_granted(node, "r", ACQUIRE).await?;
         sleep(S::CLOCK_RESOLUTION).await;
     }
     Ok(())
 }
 
 /// Checks that an acquire fails. Used when the server's command statistics are unavailable.
-async fn expect_no_answer(node: &dyn LockNode) -> Result<(), Failed> {
-    let answer = in_time(send(node, "r", ACQUIRE)).await?;
-    ensure(answer.is_err(), || {
-        format!("answered in an outage: {answer:?}")
+async fn check_acquire_fails(node: &dyn LockNode) -> Result<(), BoxError> {
+    let response = with_timeout(send(node, "r", ACQUIRE)).await?;
+    ensure(response.is_err(), || {
+        format!("got a response during the outage: {response:?}")
     })
 }
 
-/// The latency of the distant server in each direction.
-const DISTANCE: Duration = Duration::from_millis(30);
+/// The one-way latency for [`Outage::HighLatency`].
+const ONE_WAY_LATENCY: Duration = Duration::from_millis(30);
 
-/// Shorter than the time that a node waits for an answer.
-const SHORT_WAIT: Duration = Duration::from_millis(50);
+/// Shorter than the node's own response timeout.
+const SHORT_NODE_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Longer than a node may take to notice that its connection has ended.
+/// Long enough for a node to notice that its connection has closed.
 const IDLE: Duration = Duration::from_millis(1_200);

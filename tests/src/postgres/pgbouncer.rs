@@ -1,4 +1,4 @@
-//! A connection pooler in front of a server.
+//! Runs the PgBouncer connection pooler in front of a test server.
 
 use std::{fs, process::Child};
 
@@ -10,7 +10,7 @@ use crate::server::{
     temp_dir::TempDir,
 };
 
-/// PgBouncer in transaction mode. It ends when this is dropped, even by a panic.
+/// A PgBouncer process in transaction mode. It's killed on drop, even during a panic.
 #[derive(Debug)]
 pub struct PgBouncer {
     process: Child,
@@ -19,9 +19,9 @@ pub struct PgBouncer {
 }
 
 impl PgBouncer {
-    /// Starts the pooler, and waits until it accepts connections.
+    /// Starts the pooler and waits until it accepts connections.
     ///
-    /// It accepts any role and password, and logs in as the administrator.
+    /// The pooler accepts any credentials and connects to the server as the administrator.
     pub fn start(server: &Postgres) -> Result<Self, ServerError> {
         Self::start_with(server, &format!("user={ADMIN}"), "any")
     }
@@ -37,7 +37,7 @@ impl PgBouncer {
         auth_type: &str,
     ) -> Result<Self, ServerError> {
         let dir = TempDir::new()?;
-        programs::hand_over(dir.path())?;
+        programs::chown_to_server(dir.path())?;
         let port = port::free().ok_or_else(port::none_free)?;
         let settings = format!(
             "[databases]\npostgres = host=127.0.0.1 port={} {user_option}\n\
@@ -47,24 +47,24 @@ impl PgBouncer {
         );
         let file = dir.path().join("pgbouncer.ini");
         fs::write(&file, settings)?;
-        programs::hand_over(&file)?;
+        programs::chown_to_server(&file)?;
         let mut command = programs::command(&programs::pgbouncer()?, dir.path())?;
         let process = command.arg(file).spawn()?;
         let mut pooler = Self { process, port, dir };
         let port = pooler.port.number;
-        let folder = pooler.dir.path();
-        let is_ready = || shared::log(folder).contains("process up");
-        shared::wait_until_ready(&mut pooler.process, port, folder, is_ready)?;
+        let dir = pooler.dir.path();
+        let is_ready = || shared::log(dir).contains("process up");
+        shared::wait_until_ready(&mut pooler.process, port, dir, is_ready)?;
         Ok(pooler)
     }
 
-    /// The URL for clients. It has no parameters.
+    /// Returns the URL that clients connect to, without a query string.
     #[must_use]
     pub fn url(&self) -> String {
         url(ADMIN, self.port())
     }
 
-    /// The port on 127.0.0.1.
+    /// Returns the loopback port that the pooler listens on.
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.port.number
@@ -80,11 +80,11 @@ impl PgBouncer {
         programs::psql("127.0.0.1", self.port(), "pgbouncer", "DISABLE postgres").map(drop)
     }
 
-    /// The number of client connections.
+    /// Returns the number of client connections.
     pub fn connections(&self) -> Result<usize, ServerError> {
         let rows = programs::psql("127.0.0.1", self.port(), "pgbouncer", "SHOW CLIENTS")?;
-        let of_clients = rows.lines().filter(|row| !row.contains("|pgbouncer|"));
-        Ok(of_clients.count())
+        let clients = rows.lines().filter(|row| !row.contains("|pgbouncer|"));
+        Ok(clients.count())
     }
 }
 
@@ -95,8 +95,9 @@ impl Drop for PgBouncer {
     }
 }
 
-/// With `server_round_robin`, a client often gets another server connection for its next
-/// transaction. By default, PgBouncer would wait for 15 seconds after a failed attempt to connect.
+/// `server_round_robin` makes it likely that a client's next transaction uses a different server
+/// connection. `server_login_retry` removes the default 15-second delay after a failed connection
+/// attempt.
 const SETTINGS: &str = "\
 listen_addr = 127.0.0.1
 unix_socket_dir =

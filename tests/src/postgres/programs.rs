@@ -1,4 +1,5 @@
-//! Finds and runs the programs. They refuse to run as root, so root runs them as `nobody`.
+//! Locates and runs the PostgreSQL binaries. They refuse to run as root, so the harness drops to
+//! `nobody` when necessary.
 
 use std::{
     ffi::OsStr,
@@ -16,7 +17,7 @@ use crate::server::{
     programs::{find, logged_command},
 };
 
-/// The path of a program of PostgreSQL. Debian does not put most of them on the `PATH`.
+/// Returns the path to a PostgreSQL binary. Debian keeps most of them off the `PATH`.
 pub(super) fn postgres(name: &str) -> Result<PathBuf, ServerError> {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
     let debian = versions.flatten().map(|version| version.path().join("bin"));
@@ -28,24 +29,24 @@ pub(super) fn pgbouncer() -> Result<PathBuf, ServerError> {
     find("pgbouncer", [PathBuf::from("/usr/sbin")]).ok_or(ServerError::NoPostgres("pgbouncer"))
 }
 
-/// A [logged command](logged_command) for the user that runs the programs.
-pub(super) fn command(program: &Path, folder: &Path) -> io::Result<Command> {
-    let mut command = logged_command(program, folder)?;
+/// Builds a [logged command](logged_command) that runs as the server's user.
+pub(super) fn command(program: &Path, dir: &Path) -> io::Result<Command> {
+    let mut command = logged_command(program, dir)?;
     if geteuid().is_root() {
         command.uid(NOBODY).gid(NOBODY);
     }
     Ok(command)
 }
 
-/// Gives a file or a folder to the user that runs the programs.
-pub(super) fn hand_over(path: &Path) -> io::Result<()> {
+/// Makes the server's user the owner of `path`.
+pub(super) fn chown_to_server(path: &Path) -> io::Result<()> {
     if geteuid().is_root() {
         chown(path, Some(NOBODY), Some(NOBODY))?;
     }
     Ok(())
 }
 
-/// Runs statements as the administrator, and returns a line for each row.
+/// Runs `sql` as the administrator and returns one line per row.
 pub(super) fn psql(
     host: impl AsRef<OsStr>,
     port: u16,

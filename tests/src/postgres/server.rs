@@ -1,4 +1,4 @@
-//! A PostgreSQL server and its settings.
+//! Starts, configures and controls a PostgreSQL server.
 
 use std::{
     fs, io,
@@ -15,13 +15,14 @@ use crate::server::{
     Proxy, ServerError,
     certificate::Certificate,
     port::{self, Port},
-    programs::{self as shared, PAUSE, TIMEOUT},
+    programs::{self as shared, POLL_INTERVAL, TIMEOUT},
     temp_dir::TempDir,
 };
 
-/// A server. It ends when this is dropped, even by a panic, and its data is deleted.
+/// A running PostgreSQL server. Dropping it kills the server and deletes its data, even during a
+/// panic.
 ///
-/// The role `postgres` needs no password. All other roles need one.
+/// Every role except `postgres` and its members needs a password.
 #[derive(Debug)]
 pub struct Postgres {
     process: Child,
@@ -30,7 +31,7 @@ pub struct Postgres {
     dir: TempDir,
 }
 
-/// The settings of a [`Postgres`].
+/// Options for starting a [`Postgres`] server.
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct PostgresOptions {
@@ -39,7 +40,7 @@ pub struct PostgresOptions {
 }
 
 impl PostgresOptions {
-    /// A server with a small cache, whose data is in memory if possible.
+    /// Returns the defaults: a small cache, and data in a temporary directory.
     pub fn new() -> Self {
         Self::default()
     }
@@ -50,16 +51,16 @@ impl PostgresOptions {
         self
     }
 
-    /// Accepts only TLS, with a self-signed [certificate](Postgres::certificate).
+    /// Requires TLS, using a self-signed [certificate](Postgres::certificate).
     pub const fn tls(mut self) -> Self {
         self.uses_tls = true;
         self
     }
 
-    /// Starts the server, and waits until it accepts connections.
+    /// Starts the server and waits until it accepts connections.
     pub fn start(self) -> Result<Postgres, ServerError> {
         let dir = TempDir::new()?;
-        programs::hand_over(dir.path())?;
+        programs::chown_to_server(dir.path())?;
         let data = dir.path().join(DATA);
         template::copy_to(&data)?;
         let certificate = self.uses_tls.then(|| Certificate::create(&data));
@@ -73,8 +74,8 @@ impl PostgresOptions {
             self.settings
         );
         if let Some(Certificate { certificate, key }) = &certificate {
-            programs::hand_over(certificate)?;
-            programs::hand_over(key)?;
+            programs::chown_to_server(certificate)?;
+            programs::chown_to_server(key)?;
             settings += &format!(
                 "ssl = on\nssl_cert_file = '{}'\nssl_key_file = '{}'\n",
                 certificate.display(),
@@ -101,7 +102,7 @@ impl PostgresOptions {
     }
 }
 
-/// Addresses and statements.
+/// Setup, addresses and queries.
 impl Postgres {
     /// Starts a server with the [default settings](PostgresOptions::new).
     pub fn start() -> Result<Self, ServerError> {
@@ -111,7 +112,7 @@ impl Postgres {
     /// Starts a standby that streams from this server.
     pub fn start_standby(&self) -> Result<Self, ServerError> {
         let dir = TempDir::new()?;
-        programs::hand_over(dir.path())?;
+        programs::chown_to_server(dir.path())?;
         let status = programs::command(&programs::postgres("pg_basebackup")?, dir.path())?
             .args([
                 "--pgdata",
@@ -145,7 +146,7 @@ impl Postgres {
         Ok(standby)
     }
 
-    /// Prepares `psql` without any environment variables. It prints only rows, and never prompts.
+    /// Builds a `psql` command that has an empty environment, prints only rows and never prompts.
     pub fn psql() -> Result<Command, ServerError> {
         let mut command = Command::new(programs::postgres("psql")?);
         command.env_clear();
@@ -158,45 +159,45 @@ impl Postgres {
         Ok(command)
     }
 
-    /// Prepares a program such as `pg_dump`, for the database of [`url`](Self::url).
+    /// Builds a command that runs a tool such as `pg_dump` against [`url`](Self::url).
     pub fn program(&self, name: &str) -> Result<Command, ServerError> {
         let mut command = Command::new(programs::postgres(name)?);
         command.env_clear().args(["--dbname", &self.url()]);
         Ok(command)
     }
 
-    /// The URL for the administrator. It has no parameters.
+    /// Returns the administrator's URL, without a query string.
     #[must_use]
     pub fn url(&self) -> String {
         url(ADMIN, self.port())
     }
 
-    /// The URL for a role.
+    /// Returns a URL that authenticates as `role`.
     #[must_use]
     pub fn url_for(&self, role: &str, password: &str) -> String {
         url(&format!("{role}:{password}"), self.port())
     }
 
-    /// The port on 127.0.0.1.
+    /// Returns the loopback port that the server listens on.
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.port.number
     }
 
-    /// The path of the certificate of a server with [TLS](PostgresOptions::tls), in PEM.
+    /// Returns the path to the PEM certificate, if [TLS](PostgresOptions::tls) is enabled.
     #[must_use]
     pub fn certificate(&self) -> Option<&Path> {
         let created = self.certificate.as_ref()?;
         Some(&created.certificate)
     }
 
-    /// The folder of the data, the log and the Unix socket.
+    /// Returns the directory containing the data, the log and the Unix socket.
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Everything that the server has logged, also before a restart.
+    /// Returns the server's full log, including output from before any restarts.
     #[must_use]
     pub fn log(&self) -> String {
         shared::log(self.dir())
@@ -207,50 +208,52 @@ impl Postgres {
         Proxy::in_front_of(self.port(), |port| url(ADMIN, port))
     }
 
-    /// Runs statements as the administrator, in one transaction on a new connection. Returns a line
-    /// for each row, with `|` between the columns.
+    /// Runs `sql` as the administrator, in one transaction on a new connection. Returns one line
+    /// per row, with columns separated by `|`.
     pub fn sql(&self, sql: &str) -> Result<String, ServerError> {
         programs::psql(self.dir(), self.port(), "postgres", sql)
     }
 
-    /// The number of client connections, excluding those of [`sql`](Self::sql).
+    /// Returns the number of client connections, excluding any opened by [`sql`](Self::sql).
     pub fn connections(&self) -> Result<usize, ServerError> {
         let rows = self.sql("SELECT pid FROM pg_stat_activity WHERE client_addr IS NOT NULL")?;
         Ok(rows.lines().count())
     }
 }
 
-/// Failures and changes.
+/// Fault injection and reconfiguration.
 impl Postgres {
-    /// Suspends all processes (SIGSTOP). Their connections stay open, but they do not answer.
-    pub fn stop(&mut self) {
-        // First, so that it neither starts nor reaps a process meanwhile.
+    /// Suspends every server process (SIGSTOP), leaving connections open but unresponsive.
+    pub fn suspend(&mut self) {
+        // Suspend the postmaster first, so that it can't fork or reap children while we signal
+        // them.
         self.signal(Signal::STOP);
         self.signal_children(Signal::STOP);
     }
 
-    /// Continues suspended processes (SIGCONT).
+    /// Resumes a suspended server (SIGCONT).
     pub fn resume(&mut self) {
         self.signal_children(Signal::CONT);
         self.signal(Signal::CONT);
     }
 
-    /// Kills the server as in a crash (SIGKILL), and waits until it has ended.
+    /// Kills the server (SIGKILL) to simulate a crash, and waits for it to exit.
     pub fn kill(&mut self) {
         self.signal(Signal::STOP);
         self.signal_children(Signal::KILL);
-        // The main process stores no data. This signal lets it reap the others, and free the shared
+        // The postmaster holds no data, and SIGQUIT lets it reap its children and free shared
         // memory.
         self.signal(Signal::QUIT);
         self.signal(Signal::CONT);
-        // It may still accept a client, and would then wait for that client's first message.
+        // The postmaster may still accept a connection, and would then hang waiting for the
+        // client's first message.
         while shared::is_running(&mut self.process) {
-            thread::sleep(PAUSE);
+            thread::sleep(POLL_INTERVAL);
             self.signal_children(Signal::KILL);
         }
     }
 
-    /// Kills the server if it is running, and starts it on the same port with its data.
+    /// Kills the server if it's running, then restarts it with the same port and data.
     pub fn restart(&mut self) -> Result<(), ServerError> {
         self.kill();
         self.process = spawn(self.dir())?;
@@ -260,34 +263,35 @@ impl Postgres {
     /// Restarts the server as a standby without a primary. It keeps its data, and rejects writes
     /// until it is [promoted](Self::promote).
     pub fn make_standby(&mut self) -> Result<(), ServerError> {
-        // After a crash, a standby would need its primary before it accepts connections.
+        // Shut down cleanly. After a crash, a standby won't accept connections without its primary.
         self.signal(Signal::INT);
         self.process.wait()?;
         let marker = self.data().join("standby.signal");
         fs::write(&marker, "")?;
-        programs::hand_over(&marker)?;
+        programs::chown_to_server(&marker)?;
         self.restart()
     }
 
-    /// Makes a standby a primary, and waits until it accepts writes.
+    /// Promotes a standby to primary and waits until it accepts writes.
     pub fn promote(&self) -> Result<(), ServerError> {
         self.sql("SELECT pg_promote()").map(drop)
     }
 
-    /// Changes a setting, also for existing connections. Write the value as `SHOW` does.
+    /// Changes a setting for both new and existing connections. `value` must be spelled the way
+    /// `SHOW` prints it.
     ///
     /// # Errors
     ///
-    /// The same errors as [`sql`](Self::sql), or [`ServerError::Late`] after a minute.
+    /// Returns the same errors as [`sql`](Self::sql), or [`ServerError::TimedOut`] after a minute.
     pub fn set(&self, name: &str, value: &str) -> Result<(), ServerError> {
         self.sql(&format!("ALTER SYSTEM SET {name} = '{value}'"))?;
         self.sql("SELECT pg_reload_conf()")?;
         let deadline = Instant::now() + TIMEOUT;
         while self.sql(&format!("SHOW {name}"))? != value {
             if Instant::now() > deadline {
-                return Err(ServerError::Late("a new setting"));
+                return Err(ServerError::TimedOut("a new setting"));
             }
-            thread::sleep(PAUSE);
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -298,14 +302,14 @@ impl Postgres {
 
     fn wait_until_ready(&mut self) -> Result<(), ServerError> {
         let file = self.data().join("postmaster.pid");
-        // The last line of this file is the state. The server deletes the file when it ends.
+        // The file's last line holds the server's status. The file is deleted on exit.
         let is_ready = || {
             let lines = fs::read_to_string(&file).unwrap_or_default();
             lines.trim_end().ends_with("ready")
         };
         let port = self.port.number;
-        let folder = self.dir.path();
-        shared::wait_until_ready(&mut self.process, port, folder, is_ready)
+        let dir = self.dir.path();
+        shared::wait_until_ready(&mut self.process, port, dir, is_ready)
     }
 
     fn signal(&mut self, signal: Signal) {
@@ -314,7 +318,7 @@ impl Postgres {
         }
     }
 
-    /// Each child has its own process group, so each needs its own signal.
+    /// Signals the children individually, since each has its own process group.
     fn signal_children(&mut self, signal: Signal) {
         if !shared::is_running(&mut self.process) {
             return;
@@ -338,15 +342,15 @@ impl Drop for Postgres {
     }
 }
 
-/// Does not use `pg_ctl`, because that detaches the server, which would then survive Ctrl-C.
-fn spawn(folder: &Path) -> Result<Child, ServerError> {
-    let mut command = programs::command(&programs::postgres("postgres")?, folder)?;
+/// Spawns `postgres` directly. `pg_ctl` would detach the server, leaving it running after Ctrl-C.
+fn spawn(dir: &Path) -> Result<Child, ServerError> {
+    let mut command = programs::command(&programs::postgres("postgres")?, dir)?;
     Ok(command.args(["-D", DATA]).spawn()?)
 }
 
 const DATA: &str = "data";
 
-/// With `mmap`, the shared memory is in the data folder, and is deleted with it.
+/// `mmap` puts shared memory in the data directory, so the two are cleaned up together.
 const SETTINGS: &str = "\
 listen_addresses = '127.0.0.1'
 shared_buffers = 4MB

@@ -1,3 +1,5 @@
+//! Generates self-signed certificates for TLS tests.
+
 use std::{
     io,
     path::{Path, PathBuf},
@@ -7,7 +9,7 @@ use std::{
 
 use super::ServerError;
 
-/// The self-signed certificate of a server with TLS, and its key, both in PEM.
+/// The paths to a self-signed TLS certificate and its key, both in PEM format.
 #[derive(Clone, Debug)]
 pub(crate) struct Certificate {
     pub(crate) certificate: PathBuf,
@@ -15,8 +17,7 @@ pub(crate) struct Certificate {
 }
 
 impl Certificate {
-    /// Runs the `openssl` program, so that users of this crate need not compile a certificate
-    /// library.
+    /// Generates a certificate by running `openssl`, which saves compiling a certificate library.
     pub(crate) fn create(dir: &Path) -> Result<Self, ServerError> {
         let created = Self {
             certificate: dir.join("cert.pem"),

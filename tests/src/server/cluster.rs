@@ -1,3 +1,5 @@
+//! Runs a Redis Cluster, with support for slot migration and failover.
+
 use std::{
     ops::{Deref, DerefMut},
     time::{Duration, Instant},
@@ -5,14 +7,14 @@ use std::{
 
 use super::{Options, Server, ServerError, Servers, port, wait};
 
-/// A Redis cluster of masters without replicas. Dereferences to a slice.
+/// A Redis Cluster with no replicas. Dereferences to a slice of its masters.
 ///
-/// The servers end when this is dropped, even by a panic. Needs Redis 7.0 or newer, or Valkey.
+/// The servers are killed on drop, even during a panic. Requires Redis 7.0 or later, or Valkey.
 ///
-/// If one server fails, the whole cluster is down, unless it was started with
-/// `--cluster-require-full-coverage no`. The others notice the failure after ten seconds, which can
-/// be changed with `--cluster-node-timeout`. With a shorter timeout, a busy machine could cause
-/// false alarms.
+/// One failed server takes down the whole cluster unless it was started with
+/// `--cluster-require-full-coverage no`. Failures are detected after ten seconds. You can change
+/// that with `--cluster-node-timeout`, but shorter timeouts risk false positives on a loaded
+/// machine.
 ///
 /// ```no_run
 /// use redlocks_tests::server::Cluster;
@@ -27,31 +29,32 @@ use super::{Options, Server, ServerError, Servers, port, wait};
 pub struct Cluster(Servers);
 
 impl Cluster {
-    /// Starts three masters, the smallest cluster, and waits until it is ready. This takes about
-    /// two seconds.
+    /// Starts a minimal cluster of three masters and waits until it's ready, which takes about two
+    /// seconds.
     ///
     /// # Errors
     ///
-    /// As [`Server::start`], and [`ServerError::NotAgreed`] if the servers do not form a cluster.
+    /// Returns the same errors as [`Server::start`], or [`ServerError::NotConverged`] if the
+    /// servers don't form a cluster.
     pub fn start() -> Result<Self, ServerError> {
         Self::with(3, &Options::new())
     }
 
-    /// Starts this many masters with the same options.
+    /// Starts the given number of masters, all with the same options.
     ///
     /// # Errors
     ///
-    /// As [`Cluster::start`], and if `masters` is 0.
+    /// Fails if `masters` is 0, or for the same reasons as [`Cluster::start`].
     pub fn with(masters: usize, options: &Options) -> Result<Self, ServerError> {
         if masters == 0 {
-            return Err(ServerError::nothing_to_start("a cluster needs a master"));
+            return Err(ServerError::invalid_count("a cluster needs a master"));
         }
         let started = (0..masters)
-            .map(|_| member(options))
+            .map(|_| start_member(options))
             .collect::<Result<Vec<_>, _>>()?;
         let (buses, servers): (Vec<_>, Vec<_>) = started.into_iter().unzip();
         let cluster = Self(Servers::from(servers));
-        cluster.share_slots()?;
+        cluster.assign_slots()?;
         // Give each master its own epoch, so that no time is spent resolving epoch collisions.
         for (index, server) in cluster.iter().enumerate() {
             server.cmd::<()>(&["CLUSTER", "SET-CONFIG-EPOCH", &(index + 1).to_string()])?;
@@ -67,7 +70,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The URLs of all masters.
+    /// Returns the URLs of all masters.
     #[must_use]
     pub fn urls(&self) -> Vec<String> {
         self.0.urls()
@@ -78,7 +81,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`ServerError::NotAgreed`] if this takes longer than two minutes.
+    /// Returns [`ServerError::NotConverged`] after two minutes.
     pub fn wait_until_ok(&self) -> Result<(), ServerError> {
         let known = format!("cluster_known_nodes:{}", self.len());
         let is_ready = |server: &Server| {
@@ -101,30 +104,31 @@ impl Cluster {
         })
     }
 
-    /// The slot of a key.
+    /// Returns the hash slot for `key`.
     pub fn slot(&self, key: &str) -> Result<u16, ServerError> {
         self[0].cmd(&["CLUSTER", "KEYSLOT", key])
     }
 
-    /// The index of the master that has this slot.
+    /// Returns the index of the master that owns `slot`.
     ///
     /// # Errors
     ///
-    /// [`ServerError::NotAgreed`] if no master reports that it has the slot.
+    /// Returns [`ServerError::NotConverged`] if no master claims the slot.
     pub fn owner(&self, slot: u16) -> Result<usize, ServerError> {
         wait::until(self.iter(), "the owner of a slot", || {
             self.iter().position(|server| has_slot(server, slot))
         })
     }
 
-    /// Moves a slot and its keys to the master with the index `to`. Clients can use them meanwhile.
+    /// Migrates a slot and its keys to the master at index `to`. The keys stay available
+    /// throughout.
     pub fn move_slot(&self, slot: u16, to: usize) -> Result<(), ServerError> {
         self.begin_move(slot, to)?;
         self.finish_move(slot, to)
     }
 
-    /// Begins to move a slot. For keys that it does not have, the old master redirects clients with
-    /// `ASK`.
+    /// Starts migrating a slot. The old master replies with an `ASK` redirect for keys it doesn't
+    /// have.
     pub fn begin_move(&self, slot: u16, to: usize) -> Result<(), ServerError> {
         let source = &self[self.owner(slot)?];
         let target = &self[to];
@@ -135,8 +139,8 @@ impl Cluster {
         source.cmd::<()>(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &into])
     }
 
-    /// Completes the move of a slot: moves the keys, and informs all servers. Now the old master
-    /// redirects clients with `MOVED`.
+    /// Completes a slot migration by moving the keys and informing every server. From then on, the
+    /// old master replies with `MOVED`.
     pub fn finish_move(&self, slot: u16, to: usize) -> Result<(), ServerError> {
         let source = &self[self.owner(slot)?];
         let target = &self[to];
@@ -158,11 +162,11 @@ impl Cluster {
     /// Starts a replica of a master, and waits until it's ready to take over: it has the data, it
     /// knows the owner of every slot, and all masters know it.
     ///
-    /// The slice does not contain the replica.
+    /// The replica isn't added to the cluster's slice of servers.
     pub fn add_replica(&self, index: usize, options: &Options) -> Result<Server, ServerError> {
-        let (master, (bus, new)) = (&self[index], member(options)?);
+        let (master, (bus, new)) = (&self[index], start_member(options)?);
         for server in [master, &new] {
-            // By default, a master waits five seconds for other replicas.
+            // By default, a master delays the sync by five seconds in case more replicas connect.
             server.cmd::<()>(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"])?;
         }
         let id = id(master)?;
@@ -171,7 +175,7 @@ impl Cluster {
         let all = || self.iter().chain([&new]);
         master.cmd::<()>(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus])?;
         // This fails until the new server knows the master.
-        wait::until(all(), "the master of the new server", || {
+        wait::until(all(), "the new replica's master", || {
             new.cmd::<()>(&["CLUSTER", "REPLICATE", &id]).ok()
         })?;
         // The other masters must know the new server before they can vote for it.
@@ -195,18 +199,18 @@ impl Cluster {
         Ok(new)
     }
 
-    /// Replaces a master by a new server, which gets its slots and keys. The old master becomes a
-    /// replica of the new one.
+    /// Fails a master over to a new server, which takes over its slots and keys. The old master
+    /// becomes a replica.
     ///
-    /// The slice still contains the old master. The new one is returned.
+    /// Returns the new master. The cluster's slice of servers still contains the old one.
     pub fn replace(&self, index: usize) -> Result<Server, ServerError> {
         let (master, new) = (&self[index], self.add_replica(index, &Options::new())?);
         let all = || self.iter().chain([&new]);
         new.cmd::<()>(&["CLUSTER", "FAILOVER"])?;
         let mut started = Instant::now();
         wait::until(all(), "the new master", || {
-            // On a busy machine, the failover can time out, which takes five seconds. Then it must
-            // be repeated.
+            // On a loaded machine, the failover can hit its five-second timeout and has to be
+            // retried.
             let is_replica = || reports(&new, &REPLICATION, "role:slave");
             if started.elapsed() > Duration::from_secs(6) && is_replica() {
                 new.cmd::<()>(&["CLUSTER", "FAILOVER"]).ok()?;
@@ -215,7 +219,7 @@ impl Cluster {
             let follows = reports(master, &REPLICATION, "master_link_status:up");
             (follows && reports(&new, &REPLICATION, "role:master")).then_some(())
         })?;
-        // A new master rejects clients for some seconds.
+        // A newly promoted master rejects clients for a few seconds.
         wait::until(all(), "the cluster with the new master", || {
             let is_ready = |server| reports(server, &["CLUSTER", "INFO"], "cluster_state:ok");
             all().all(is_ready).then_some(())
@@ -223,7 +227,7 @@ impl Cluster {
         Ok(new)
     }
 
-    fn share_slots(&self) -> Result<(), ServerError> {
+    fn assign_slots(&self) -> Result<(), ServerError> {
         for (index, server) in self.iter().enumerate() {
             let first = SLOTS * index / self.len();
             let last = SLOTS * (index + 1) / self.len() - 1;
@@ -248,10 +252,11 @@ impl DerefMut for Cluster {
     }
 }
 
-/// Starts a server with cluster mode. Returns its cluster bus port too.
+/// Starts a server in cluster mode and returns it along with its cluster bus port.
 ///
-/// The default bus port is the server's port plus 10000, which may be taken, or above 65535.
-fn member(options: &Options) -> Result<(u16, Server), ServerError> {
+/// The bus port is set explicitly because the default, the server's port plus 10000, may be in use
+/// or exceed 65535.
+fn start_member(options: &Options) -> Result<(u16, Server), ServerError> {
     let bus = port::free().ok_or_else(port::none_free)?;
     let port = bus.number.to_string();
     let defaults = [
@@ -281,7 +286,7 @@ fn reports(server: &Server, command: &[&str], expected: &str) -> bool {
         .is_ok_and(|text| text.contains(expected))
 }
 
-/// Whether a server with this answer to `CLUSTER NODES` is connected to all others.
+/// Returns `true` if this `CLUSTER NODES` output shows every peer as connected.
 fn is_linked(nodes: &str) -> bool {
     nodes
         .lines()
@@ -299,7 +304,7 @@ fn has_all_links(server: &Server, nodes: &str) -> bool {
         .is_ok_and(|links| links.len() == 2 * peers.count())
 }
 
-/// Whether a server reports that it has the slot, in its own line of `CLUSTER NODES`.
+/// Returns `true` if `server` claims `slot` in its own `CLUSTER NODES` entry.
 fn has_slot(server: &Server, slot: u16) -> bool {
     let nodes = server
         .cmd::<String>(&["CLUSTER", "NODES"])
@@ -322,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disconnected_master_is_not_ready() {
+    fn disconnected_master_is_not_ready() {
         let nodes = |state: &str| {
             let one = "07c3 127.0.0.1:1@2 myself,master - 0 0 1 connected 0-8191";
             format!("{one}\n67ed 127.0.0.1:3@4 master - 0 14262 2 {state} 8192-16383\n")

@@ -1,4 +1,4 @@
-//! Changing and inspecting a running server.
+//! Methods for reconfiguring and inspecting a running Redis server.
 
 use std::{
     thread,
@@ -9,7 +9,7 @@ use super::{Server, ServerError, process::CONNECTION_NAME};
 
 /// Methods that change the server's state.
 impl Server {
-    /// Deletes all scripts that the server has cached.
+    /// Flushes the server's script cache.
     pub fn flush_scripts(&self) -> Result<(), ServerError> {
         self.cmd(&["SCRIPT", "FLUSH"])
     }
@@ -21,14 +21,14 @@ impl Server {
         self.cmd(&["REPLICAOF", "127.0.0.1", "1"])
     }
 
-    /// Makes the server a replica of `master`, and waits until it has the master's data.
+    /// Makes the server a replica of `master` and waits for the initial sync.
     ///
     /// # Errors
     ///
-    /// * [`ServerError::Command`] if the server does not answer;
-    /// * [`ServerError::Late`] if it does not get the data within a minute.
+    /// * [`ServerError::Command`] if the server doesn't respond.
+    /// * [`ServerError::TimedOut`] if the sync takes longer than a minute.
     pub fn replicate(&self, master: &Self) -> Result<(), ServerError> {
-        // By default, the master waits five seconds for other replicas.
+        // By default, a master delays the sync by five seconds in case more replicas connect.
         master.cmd::<()>(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"])?;
         if let Some(password) = &master.options().password {
             self.cmd::<()>(&["CONFIG", "SET", "masterauth", password])?;
@@ -45,10 +45,10 @@ impl Server {
             }
             thread::sleep(Duration::from_millis(5));
         }
-        Err(ServerError::Late("a replica to get the data of its master"))
+        Err(ServerError::TimedOut("a replica to sync with its master"))
     }
 
-    /// Makes a replica a master, which accepts writes.
+    /// Promotes a replica to master, so that it accepts writes.
     pub fn promote(&self) -> Result<(), ServerError> {
         self.cmd(&["REPLICAOF", "NO", "ONE"])
     }
@@ -64,8 +64,8 @@ impl Server {
         self.cmd(&["CONFIG", "SET", "maxmemory", "0"])
     }
 
-    /// Changes the password of the default user, also for later restarts. Existing connections stay
-    /// authenticated.
+    /// Changes the default user's password. The change survives restarts, and existing connections
+    /// stay authenticated.
     pub fn set_password(&mut self, password: impl Into<String>) -> Result<(), ServerError> {
         let password = password.into();
         self.cmd::<()>(&["CONFIG", "SET", "requirepass", &password])?;
@@ -76,8 +76,8 @@ impl Server {
 
 /// Methods that inspect keys, connections and command counts.
 impl Server {
-    /// The names of all keys, sorted. Subscriber flags are left out, because they are never
-    /// deleted, but expire within seconds.
+    /// Returns all keys in sorted order, except for subscriber flags, which are never deleted but
+    /// expire within seconds.
     pub fn keys(&self) -> Result<Vec<String>, ServerError> {
         let mut keys: Vec<String> = self.cmd(&["KEYS", "*"])?;
         keys.retain(|key| !key.ends_with("#redlocks:watched"));
@@ -85,22 +85,23 @@ impl Server {
         Ok(keys)
     }
 
-    /// The ids of all client connections, excluding replication links and this crate's own
+    /// Returns the client connection IDs, excluding replication links and the harness's own
     /// connections.
     pub fn connections(&self) -> Result<Vec<u64>, ServerError> {
         let list: String = self.cmd(&["CLIENT", "LIST"])?;
-        let of_clients = list.lines().filter(|line| {
+        let clients = list.lines().filter(|line| {
             let flags = field(line, "flags").unwrap_or_default();
             field(line, "name") != Some(CONNECTION_NAME) && !flags.contains(['M', 'S'])
         });
-        Ok(of_clients
+        Ok(clients
             .filter_map(|line| field(line, "id")?.parse().ok())
             .collect())
     }
 
-    /// How often the server has executed a command since its start, including calls in scripts.
+    /// Returns how many times the server has executed `command` since it started, including calls
+    /// from scripts.
     ///
-    /// Rejected commands do not count, for example writes to a replica.
+    /// Rejected commands, such as writes to a replica, aren't counted.
     pub fn calls(&self, command: &str) -> Result<u64, ServerError> {
         let stats: String = self.cmd(&["INFO", "commandstats"])?;
         let prefix = format!("cmdstat_{}:calls=", command.to_lowercase());
@@ -111,7 +112,7 @@ impl Server {
     }
 }
 
-/// A field in a line of `CLIENT LIST`: `id=3 addr=… flags=N …`.
+/// Extracts a field from a `CLIENT LIST` line such as `id=3 addr=… flags=N …`.
 fn field<'a>(line: &'a str, name: &str) -> Option<&'a str> {
     line.split(' ')
         .find_map(|field| field.strip_prefix(name)?.strip_prefix('='))

@@ -1,16 +1,18 @@
+//! The error type shared by all test servers.
+
 use std::{io, sync::Arc, time::Duration};
 
-/// An error of a test server.
+/// An error from starting or controlling a test server.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServerError {
-    /// The server program is not installed.
+    /// The Redis server binary is not installed.
     #[error(
         "the program `{binary}` is not installed: install it (Debian: apt-get install \
          redis-server), or set REDLOCKS_SERVER to another one"
     )]
     NotInstalled {
-        /// The name of the program.
+        /// The binary's name.
         binary: String,
     },
     /// PostgreSQL or PgBouncer is not installed.
@@ -25,22 +27,22 @@ pub enum ServerError {
          mariadb-server-core), or set REDLOCKS_MYSQL to its path"
     )]
     NoMySql,
-    /// A program of Kubernetes is not installed.
+    /// A Kubernetes binary is not installed.
     #[error("the program `{0}` is not on the PATH: run these tests with `scripts/kubernetes`")]
     NoKubernetes(&'static str),
-    /// The API server of Kubernetes has sent this response.
+    /// The Kubernetes API server returned an error or an unexpected response.
     #[error("a request to the API server failed: {0}")]
     Api(String),
-    /// The harness cannot do this with this kind of server.
+    /// The harness doesn't support this operation on this backend.
     #[error("this server does not support {0}")]
     Unsupported(&'static str),
-    /// A database has reported this error.
+    /// An SQL statement failed.
     #[error("a statement failed: {0}")]
     Sql(String),
-    /// The program could not be run, or its directory could not be created.
+    /// The process could not be spawned, or its directory could not be created.
     #[error("the server could not be started: {0}")]
     NotStarted(#[source] Arc<io::Error>),
-    /// A server with TLS needs `openssl` for its certificate.
+    /// `openssl`, which generates the TLS certificate, is not installed.
     #[error(
         "the program `openssl`, which creates the certificate, is not installed: install it \
          (Debian: apt-get install openssl), or start the server without TLS"
@@ -50,32 +52,32 @@ pub enum ServerError {
     #[error("openssl could not create a certificate: {0}")]
     NoCertificate(String),
     /// The expected event did not happen within a minute.
-    #[error("timed out after a minute, waiting for {0}")]
-    Late(&'static str),
-    /// The server has ended, or has not answered in time.
+    #[error("timed out after a minute waiting for {0}")]
+    TimedOut(&'static str),
+    /// The server exited or didn't respond in time.
     #[error("the server on port {port} is not ready; its log ends with: {log}")]
     NotReady {
-        /// Its port.
+        /// The server's port.
         port: u16,
-        /// The last lines of its log.
+        /// The last lines of the server's log.
         log: String,
     },
-    /// Several servers did not reach a common state.
-    #[error("the servers on the ports {ports:?} did not agree within {patience:?} on {what}")]
-    NotAgreed {
-        /// Their ports.
+    /// A group of servers didn't converge on the expected state.
+    #[error("the servers on ports {ports:?} did not converge on {what} within {timeout:?}")]
+    NotConverged {
+        /// The servers' ports.
         ports: Vec<u16>,
-        /// The timeout.
-        patience: Duration,
+        /// How long the harness waited.
+        timeout: Duration,
         /// The expected state.
         what: String,
     },
-    /// The server has answered a command with an error, or not at all.
+    /// A command returned an error or got no response.
     #[error("a command to the server on port {port} failed: {source}")]
     Command {
-        /// Its port.
+        /// The server's port.
         port: u16,
-        /// The error.
+        /// The underlying error.
         source: redis::RedisError,
     },
 }
@@ -87,8 +89,8 @@ impl From<io::Error> for ServerError {
 }
 
 impl ServerError {
-    /// The requested number of servers is invalid.
-    pub(super) fn nothing_to_start(why: &'static str) -> Self {
+    /// Creates the error for an invalid number of servers.
+    pub(super) fn invalid_count(why: &'static str) -> Self {
         Self::NotStarted(Arc::new(io::Error::new(io::ErrorKind::InvalidInput, why)))
     }
 }

@@ -1,4 +1,4 @@
-//! A server that gives wrong answers: [`FakeServer`].
+//! Injects bad Redis replies. See [`FakeServer`].
 
 use std::{
     collections::HashMap,
@@ -14,15 +14,15 @@ use std::{
 
 use super::{Server, ServerError};
 
-/// A proxy for a real server that intercepts chosen commands and answers them itself. Clients
-/// connect to [`url`](Self::url).
+/// A proxy in front of a real server that intercepts selected commands and replies to them itself.
+/// Clients connect to [`url`](Self::url).
 ///
 /// ```no_run
-/// use redlocks_tests::server::{Answer, FakeServer, Server};
+/// use redlocks_tests::server::{FakeReply, FakeServer, Server};
 ///
 /// let server = Server::start()?;
 /// let fake = FakeServer::start(&server)?;
-/// fake.set_reply("SET", Answer::NoReply);
+/// fake.set_reply("SET", FakeReply::NoReply);
 /// # Ok::<(), redlocks_tests::server::ServerError>(())
 /// ```
 pub struct FakeServer {
@@ -31,25 +31,25 @@ pub struct FakeServer {
     shared: Arc<Shared>,
 }
 
-/// What a [`FakeServer`] answers.
+/// A [`FakeServer`]'s reply to an intercepted command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FakeReply {
-    /// These bytes.
+    /// Raw bytes, sent verbatim.
     Bytes(&'static [u8]),
     /// A script's reply, consisting of the command's request ID and this RESP-encoded result.
     ScriptResult(&'static [u8]),
-    /// An error that repeats the arguments of the command in quotes, as Redis does for an unknown
+    /// An error that echoes the command's arguments in quotes, as Redis does for an unknown
     /// command.
     QuotedArguments,
-    /// An error that repeats the command's arguments without quotes.
+    /// An error that echoes the command's arguments without quotes.
     PlainArguments,
-    /// No answer at all.
+    /// No reply at all.
     NoReply,
 }
 
 impl FakeReply {
-    /// Sends the answer to a command with these words.
+    /// Sends this reply. `words` holds the command's name and arguments.
     fn send(self, words: &[String], mut client: &TcpStream) -> io::Result<()> {
         match self {
             Self::Bytes(bytes) => client.write_all(bytes)?,
@@ -62,8 +62,8 @@ impl FakeReply {
             Self::QuotedArguments => {
                 let arguments = words[1..].join("' '").replace(['\r', '\n'], " ");
                 let command = &words[0];
-                let repeated = format!("with args beginning with: '{arguments}' ");
-                write!(client, "-ERR unknown command '{command}', {repeated}\r\n")?;
+                let echoed = format!("with args beginning with: '{arguments}' ");
+                write!(client, "-ERR unknown command '{command}', {echoed}\r\n")?;
             }
             Self::PlainArguments => {
                 let words = words.join(" ").replace(['\r', '\n'], " ");
@@ -77,7 +77,7 @@ impl FakeReply {
 
 struct Shared {
     target: SocketAddr,
-    answers: Mutex<HashMap<String, FakeReply>>,
+    fake_replies: Mutex<HashMap<String, FakeReply>>,
     is_closed: AtomicBool,
 }
 
@@ -88,11 +88,11 @@ impl FakeServer {
         let listener = TcpListener::bind(("127.0.0.1", 0)).map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
         let target = SocketAddr::from(([127, 0, 0, 1], server.port()));
-        let answers = Mutex::default();
+        let fake_replies = Mutex::default();
         let is_closed = AtomicBool::new(false);
         let shared = Arc::new(Shared {
             target,
-            answers,
+            fake_replies,
             is_closed,
         });
         let fake = Self {
@@ -114,27 +114,27 @@ impl FakeServer {
         Ok(fake)
     }
 
-    /// The URL of this server.
+    /// Returns the URL that clients connect to.
     #[must_use]
     pub fn url(&self) -> String {
         self.url.clone()
     }
 
-    /// Sets the answer to this command. An empty name sets the default for all other commands.
-    pub fn set_reply(&self, command: &str, answer: FakeReply) {
-        self.shared.answers().insert(command.to_owned(), answer);
+    /// Sets the reply to `command`. An empty name sets the default for all other commands.
+    pub fn set_reply(&self, command: &str, reply: FakeReply) {
+        self.shared.fake_replies().insert(command.to_owned(), reply);
     }
 
-    /// From now on, the real server answers again.
+    /// Clears the fake replies, so that every command reaches the real server again.
     pub fn forward_all(&self) {
-        self.shared.answers().clear();
+        self.shared.fake_replies().clear();
     }
 }
 
 impl Drop for FakeServer {
     fn drop(&mut self) {
         self.shared.is_closed.store(true, Ordering::Relaxed);
-        // Wakes the thread that accepts connections.
+        // Wake the listener thread.
         let _ = TcpStream::connect(self.address);
     }
 }
@@ -146,13 +146,18 @@ impl fmt::Debug for FakeServer {
 }
 
 impl Shared {
-    fn answers(&self) -> MutexGuard<'_, HashMap<String, FakeReply>> {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+    fn fake_replies(&self) -> MutexGuard<'_, HashMap<String, FakeReply>> {
+        self.fake_replies
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn answer_to(&self, command: &str) -> Option<FakeReply> {
-        let answers = self.answers();
-        answers.get(command).or_else(|| answers.get("")).copied()
+    fn reply_for(&self, command: &str) -> Option<FakeReply> {
+        let fake_replies = self.fake_replies();
+        fake_replies
+            .get(command)
+            .or_else(|| fake_replies.get(""))
+            .copied()
     }
 
     fn serve(&self, client: &TcpStream) -> io::Result<()> {
@@ -165,7 +170,7 @@ impl Shared {
         result
     }
 
-    /// Forwards one command after the other, and returns its answer.
+    /// Handles commands one at a time, sending either the fake reply or the real server's.
     fn forward(&self, mut client: &TcpStream, mut server: &TcpStream) -> io::Result<()> {
         client.set_nodelay(true)?;
         server.set_nodelay(true)?;
@@ -175,7 +180,7 @@ impl Shared {
             let request = read_message(&mut requests)?;
             let text = String::from_utf8_lossy(&request);
             let words: Vec<_> = match text.starts_with('*') {
-                // Each word follows a line with its length.
+                // Each argument is preceded by a line giving its length.
                 true => text
                     .split("\r\n")
                     .skip(2)
@@ -188,8 +193,8 @@ impl Shared {
                 .first()
                 .map(|word| word.to_uppercase())
                 .unwrap_or_default();
-            if let Some(answer) = self.answer_to(&command) {
-                answer.send(&words, client)?;
+            if let Some(reply) = self.reply_for(&command) {
+                reply.send(&words, client)?;
             } else {
                 server.write_all(&request)?;
                 if command == "SUBSCRIBE" {
@@ -202,8 +207,8 @@ impl Shared {
     }
 }
 
-/// After a subscription, the server sends messages at any time. From then on, everything is
-/// forwarded.
+/// Forwards all traffic in both directions, since the server can push messages to a subscriber at
+/// any time.
 fn forward_messages(mut client: &TcpStream, mut server: &TcpStream) -> io::Result<()> {
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -216,7 +221,7 @@ fn forward_messages(mut client: &TcpStream, mut server: &TcpStream) -> io::Resul
     })
 }
 
-/// Reads a RESP message, and returns all its bytes, including the line ends.
+/// Reads one RESP message and returns its raw bytes, including line terminators.
 fn read_message(stream: &mut impl BufRead) -> io::Result<Vec<u8>> {
     let mut message = Vec::new();
     if stream.read_until(b'\n', &mut message)? == 0 {

@@ -1,8 +1,10 @@
+//! Startup options for a Redis test server.
+
 use std::{env, fmt, path::PathBuf};
 
 use super::{Server, ServerError};
 
-/// The options of a [`Server`].
+/// Options for starting a [`Server`].
 #[derive(Clone)]
 pub struct Options {
     pub(super) binary: String,
@@ -16,7 +18,7 @@ pub struct Options {
     pub(super) args: Vec<String>,
 }
 
-/// A user of a server, in addition to the default one.
+/// An ACL user other than the default user.
 #[derive(Clone)]
 pub(super) struct AclUser {
     pub(super) name: String,
@@ -40,28 +42,27 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Creates the options for a server without password and persistence, on a port of 127.0.0.1.
+    /// Returns the defaults: a loopback port, no password and no persistence.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The program to run instead of `redis-server`.
+    /// Sets the binary to run instead of `redis-server`.
     #[must_use]
     pub fn binary(mut self, binary: impl Into<String>) -> Self {
         self.binary = binary.into();
         self
     }
 
-    /// The password of the default user.
+    /// Sets the default user's password.
     #[must_use]
     pub fn password(mut self, password: impl Into<String>) -> Self {
         self.password = Some(password.into());
         self
     }
 
-    /// Makes the server write each change to disk before it answers, so it has all its data after a
-    /// restart.
+    /// Syncs every write to disk before replying, so that no data is lost in a restart.
     #[must_use]
     pub const fn persistent(mut self) -> Self {
         self.persistent = true;
@@ -75,19 +76,19 @@ impl Options {
         self
     }
 
-    /// Makes the port accept only TLS. Clients must trust the [certificate](Server::certificate),
-    /// which is created for this server.
+    /// Requires TLS. Clients must trust the [certificate](Server::certificate) generated for this
+    /// server.
     ///
-    /// This needs `openssl`, and a server that was built with TLS, such as Debian's.
+    /// This needs `openssl` and a server built with TLS support, such as Debian's.
     #[must_use]
     pub const fn tls(mut self) -> Self {
         self.tls = true;
         self
     }
 
-    /// Adds a user, with rules for `ACL SETUSER` such as `["~lock:*", "+@all", "-set"]`.
+    /// Adds a user with `ACL SETUSER` rules such as `["~lock:*", "+@all", "-set"]`.
     ///
-    /// [`Server::url_for`] returns the URL for its clients.
+    /// Use [`Server::url_for`] to connect as this user.
     #[must_use]
     pub fn user<R: Into<String>>(
         mut self,
@@ -111,7 +112,7 @@ impl Options {
         self
     }
 
-    /// Starts the server, and waits until it answers.
+    /// Starts the server and waits until it responds.
     pub fn start(self) -> Result<Server, ServerError> {
         Server::with(self)
     }

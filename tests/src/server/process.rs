@@ -1,3 +1,5 @@
+//! Starts, suspends, kills and restarts a Redis server process.
+
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -18,7 +20,7 @@ use super::{
     temp_dir::TempDir,
 };
 
-/// A server process. It ends when this is dropped, even by a panic.
+/// A Redis server process. It's killed on drop, even during a panic.
 #[derive(Debug)]
 pub struct Server {
     options: Options,
@@ -26,12 +28,12 @@ pub struct Server {
     dir: Arc<TempDir>,
     certificate: Option<Certificate>,
     child: Child,
-    /// All ports of the server, including that of the cluster bus.
+    /// The server's port reservations, including the cluster bus port.
     pub(super) reserved: Vec<Port>,
 }
 
 impl Server {
-    /// Starts a server without password and persistence, and waits until it answers.
+    /// Starts a server with no password or persistence, and waits until it responds.
     pub fn start() -> Result<Self, ServerError> {
         Self::with(Options::new())
     }
@@ -45,7 +47,7 @@ impl Server {
             .transpose()?;
         let mut last = None;
         // Another process may take the port before the server does.
-        for _ in 0..PORTS_TO_TRY {
+        for _ in 0..MAX_PORT_ATTEMPTS {
             let Some(reserved) = port::free() else { break };
             let port = reserved.number;
             let child = spawn(&options, certificate.as_ref(), port, dir.path())?;
@@ -65,30 +67,30 @@ impl Server {
         Err(last.unwrap_or_else(port::none_free))
     }
 
-    /// Suspends the process (SIGSTOP). Its connections stay open, but it does not answer.
-    pub fn stop(&self) {
+    /// Suspends the server (SIGSTOP), leaving its connections open but unresponsive.
+    pub fn suspend(&self) {
         programs::suspend(&self.child);
     }
 
-    /// Continues a suspended process (SIGCONT). It executes the requests that have arrived
-    /// meanwhile.
+    /// Resumes a suspended server (SIGCONT), which then executes any requests that arrived in the
+    /// meantime.
     pub fn resume(&self) {
         self.signal(Signal::CONT);
     }
 
-    /// Kills the process (SIGKILL), as if the machine lost power, and waits until it has ended.
+    /// Kills the server (SIGKILL) to simulate a power failure, and waits for it to exit.
     pub fn kill(&mut self) {
         self.end();
     }
 
-    /// Restarts the process on the same port, without its data unless it is
+    /// Restarts the server on the same port. It loses its data unless it's
     /// [persistent](Options::persistent).
     pub fn restart(&mut self) -> Result<(), ServerError> {
         self.respawn()?;
         self.wait_until_ready(true)
     }
 
-    /// As [`restart`](Self::restart), but returns while the server is still loading its data.
+    /// Like [`restart`](Self::restart), but doesn't wait for the server to finish loading its data.
     pub fn restart_loading(&mut self) -> Result<(), ServerError> {
         self.respawn()?;
         self.wait_until_ready(false)
@@ -108,38 +110,39 @@ impl Server {
             })
     }
 
-    /// The port on 127.0.0.1.
+    /// Returns the loopback port that the server listens on.
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.port
     }
 
-    /// The process id. A restart changes it.
+    /// Returns the process ID, which changes on restart.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// The URL for clients, with the password if there is one. With [`Options::tls`], it begins
-    /// with `rediss://`.
+    /// Returns the URL that clients connect to, including any password. With [`Options::tls`], the
+    /// scheme is `rediss://`.
     #[must_use]
     pub fn url(&self) -> String {
         self.url_at(self.port)
     }
 
-    /// The URL for clients with this [user](Options::user). `None` if there is no such user.
+    /// Returns a URL that authenticates as the given [user](Options::user), or `None` if there's no
+    /// such user.
     #[must_use]
     pub fn url_for(&self, name: &str) -> Option<String> {
         let user = self.options.users.iter().find(|user| user.name == name)?;
-        let login = format!(
+        let credentials = format!(
             "{}:{}@",
             url_encoded(&user.name),
             url_encoded(&user.password)
         );
-        Some(self.address(&login, self.port))
+        Some(self.address(&credentials, self.port))
     }
 
-    /// As [`url`](Self::url), with the port of a proxy.
+    /// Like [`url`](Self::url), but with a proxy's port.
     pub(super) fn url_at(&self, port: u16) -> String {
         match &self.options.password {
             Some(password) => self.address(&format!(":{}@", url_encoded(password)), port),
@@ -147,13 +150,13 @@ impl Server {
         }
     }
 
-    fn address(&self, login: &str, port: u16) -> String {
+    fn address(&self, credentials: &str, port: u16) -> String {
         let scheme = if self.options.tls { "rediss" } else { "redis" };
-        format!("{scheme}://{login}127.0.0.1:{port}/0")
+        format!("{scheme}://{credentials}127.0.0.1:{port}/0")
     }
 
-    /// The path of the certificate of a server with [`Options::tls`], in PEM. It is valid for
-    /// `localhost` and `127.0.0.1`.
+    /// Returns the path to the PEM certificate, if [`Options::tls`] is set. The certificate is
+    /// valid for `localhost` and `127.0.0.1`.
     #[must_use]
     pub fn certificate(&self) -> Option<&Path> {
         self.certificate
@@ -161,13 +164,13 @@ impl Server {
             .map(|created| &*created.certificate)
     }
 
-    /// The working directory of this server. It is deleted when the server is dropped.
+    /// Returns the server's working directory, which is deleted on drop.
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// The path of the Unix socket of a server with [`Options::unix_socket`].
+    /// Returns the Unix socket path, if [`Options::unix_socket`] is set.
     #[must_use]
     pub fn unix_socket(&self) -> Option<PathBuf> {
         self.options.unix_socket.then(|| socket(self.dir.path()))
@@ -187,7 +190,7 @@ impl Server {
             settings = settings.set_password(password);
         }
         let address = if self.options.tls {
-            // Use the Unix socket, so that users of this crate need not compile a TLS library.
+            // Use the Unix socket so that the harness doesn't depend on a TLS library.
             ConnectionAddr::Unix(socket(self.dir.path()))
         } else {
             ConnectionAddr::Tcp("127.0.0.1".into(), self.port)
@@ -208,7 +211,7 @@ impl Server {
         }
     }
 
-    /// Waits until this process answers, as opposed to another process on the same port. If
+    /// Waits for a response from this process, as opposed to another one on the same port. If
     /// `loaded` is set, also waits until it has loaded its data.
     fn wait_until_ready(&mut self, loaded: bool) -> Result<(), ServerError> {
         let process = format!("process_id:{}", self.child.id());
@@ -242,13 +245,13 @@ impl Server {
     }
 
     fn signal(&self, signal: Signal) {
-        // The child has not been reaped, so its id cannot have been reused. An error means that it
+        // The child hasn't been reaped, so its PID can't have been reused. An error means that it
         // has already exited.
         let _ = kill_process(Pid::from_child(&self.child), signal);
     }
 
     fn end(&mut self) {
-        // After the process was reaped, its id may belong to another one.
+        // Once the process has been reaped, its PID may be reused.
         if matches!(self.child.try_wait(), Ok(None)) {
             let _ = self.child.kill();
             let _ = self.child.wait();
@@ -326,7 +329,7 @@ fn socket(dir: &Path) -> PathBuf {
     dir.join("redis.sock")
 }
 
-/// Encodes a user name or a password for a URL.
+/// Percent-encodes a username or password.
 fn url_encoded(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -340,9 +343,9 @@ fn url_encoded(text: &str) -> String {
     encoded
 }
 
-/// The client name of this crate's own connections.
+/// The client name that identifies the harness's own connections.
 pub(super) const CONNECTION_NAME: &str = "redlocks-testkit";
 const LOG: &str = "server.log";
-const PORTS_TO_TRY: u32 = 5;
-/// Longer than a server needs to start or to answer, even on a busy machine.
+const MAX_PORT_ATTEMPTS: u32 = 5;
+/// Long enough for a server to start or respond, even on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! Finds and runs the programs of a database.
+//! Helpers for locating server binaries and managing their processes.
 
 use std::{
     env, fs, io,
@@ -12,37 +12,38 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 use super::ServerError;
 
-/// Searches the `PATH`, and then other folders. It resolves symbolic links, because the `PATH` may
-/// contain links to only some of the programs.
-pub(crate) fn find(name: &str, elsewhere: impl IntoIterator<Item = PathBuf>) -> Option<PathBuf> {
+/// Searches the `PATH` and then `extra_dirs` for a binary. Symlinks are resolved because the `PATH`
+/// may link to only some of an installation's binaries.
+pub(crate) fn find(name: &str, extra_dirs: impl IntoIterator<Item = PathBuf>) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let mut folders = env::split_paths(&path).chain(elsewhere);
-    folders.find_map(|folder| folder.join(name).canonicalize().ok())
+    let mut dirs = env::split_paths(&path).chain(extra_dirs);
+    dirs.find_map(|dir| dir.join(name).canonicalize().ok())
 }
 
-/// A command that runs in this folder, and appends its output to the [`log`] there.
-pub(crate) fn logged_command(program: &Path, folder: &Path) -> io::Result<Command> {
+/// Builds a command that runs in `dir` and appends its stderr to the [`log`] there.
+pub(crate) fn logged_command(program: &Path, dir: &Path) -> io::Result<Command> {
     let log = fs::File::options()
         .create(true)
         .append(true)
-        .open(folder.join(LOG))?;
+        .open(dir.join(LOG))?;
     let mut command = Command::new(program);
-    command.current_dir(folder).env_clear();
+    command.current_dir(dir).env_clear();
     command.stdin(Stdio::null()).stdout(Stdio::null());
     command.stderr(log);
     Ok(command)
 }
 
-pub(crate) fn log(folder: &Path) -> String {
-    let log = fs::read(folder.join(LOG)).unwrap_or_default();
+pub(crate) fn log(dir: &Path) -> String {
+    let log = fs::read(dir.join(LOG)).unwrap_or_default();
     String::from_utf8_lossy(&log).into_owned()
 }
 
-/// Waits until the log of a process or its state shows that it accepts connections.
+/// Polls `is_ready` until the process accepts connections. If it exits or times out first, the
+/// error includes the end of its log.
 pub(crate) fn wait_until_ready(
     process: &mut Child,
     port: u16,
-    folder: &Path,
+    dir: &Path,
     is_ready: impl Fn() -> bool,
 ) -> Result<(), ServerError> {
     let deadline = Instant::now() + TIMEOUT;
@@ -50,21 +51,22 @@ pub(crate) fn wait_until_ready(
         if is_ready() {
             return Ok(());
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
-    let log = log(folder);
+    let log = log(dir);
     let lines: Vec<_> = log.lines().collect();
     let log = lines[lines.len().saturating_sub(5)..].join(" | ");
     Err(ServerError::NotReady { port, log })
 }
 
-/// After a process has ended, its id may belong to another one.
+/// Returns `true` if the process hasn't exited. Check this before sending a signal, since PIDs are
+/// reused.
 pub(crate) fn is_running(process: &mut Child) -> bool {
     matches!(process.try_wait(), Ok(None))
 }
 
-/// Sends SIGSTOP, and waits until it has taken effect. The signal wakes only one thread, and the
-/// others can answer requests until that one runs.
+/// Sends SIGSTOP and waits for it to take effect. The signal wakes only one thread, and the others
+/// can keep serving requests until that thread is scheduled.
 pub(crate) fn suspend(process: &Child) {
     let id = Pid::from_child(process);
     let until = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
@@ -73,7 +75,7 @@ pub(crate) fn suspend(process: &Child) {
     }
 }
 
-pub(crate) const PAUSE: Duration = Duration::from_millis(5);
-/// Longer than a server needs to start or to answer, even on a busy machine.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Long enough for a server to start or respond, even on a loaded machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 const LOG: &str = "server.log";

@@ -1,4 +1,4 @@
-//! Simulates failures of a network: [`Proxy`].
+//! Injects network faults. See [`Proxy`].
 
 mod flow;
 mod forward;
@@ -19,18 +19,17 @@ use super::{
     port::{self, Port},
 };
 
-/// A proxy in front of a server, which can delay, hold back and lose data. Clients connect to
-/// [`url`](Self::url).
+/// A TCP proxy that can delay, hold or drop traffic. Clients connect to [`url`](Self::url).
 ///
-/// Once a connection has [lost](Flow::Drop) bytes, it forwards no later ones. Otherwise, a client
-/// could match replies to the wrong requests.
+/// Once a connection has [dropped](Flow::Drop) bytes, it forwards nothing further. Otherwise, a
+/// client could match replies to the wrong requests.
 ///
 /// ```no_run
 /// use redlocks_tests::server::{Direction, Flow, Proxy, Server};
 ///
 /// let server = Server::start()?;
 /// let proxy = Proxy::start(&server)?;
-/// // The next `SET` of a client at `proxy.url()` is executed, but its reply is lost.
+/// // The next `SET` sent to `proxy.url()` is executed, but its reply is lost.
 /// proxy.on_request_containing("SET", Direction::Replies, Flow::CutAfter(1));
 /// # Ok::<(), redlocks_tests::server::ServerError>(())
 /// ```
@@ -46,18 +45,18 @@ pub struct Proxy {
 impl Proxy {
     /// Starts a proxy that forwards everything.
     ///
-    /// The server can be killed and restarted. Meanwhile, new connections are closed.
+    /// The server may be killed and restarted. While it's down, the proxy closes new connections.
     pub fn start(server: &Server) -> Result<Self, ServerError> {
         Self::in_front_of(server.port(), |port| server.url_at(port))
     }
 
-    /// Starts a proxy for the server on the port `target`. `url_at` builds its URL from its port.
+    /// Starts a proxy for the server on port `target`. `url_at` maps the proxy's port to its URL.
     pub(crate) fn in_front_of(
         target: u16,
         url_at: impl Fn(u16) -> String,
     ) -> Result<Self, ServerError> {
         let failed = |error| ServerError::NotStarted(Arc::new(error));
-        for _ in 0..PORTS_TO_TRY {
+        for _ in 0..MAX_PORT_ATTEMPTS {
             let Some(port) = port::free() else { break };
             let listener = Mutex::new(None);
             let target = SocketAddr::from(([127, 0, 0, 1], target));
@@ -77,72 +76,72 @@ impl Proxy {
         Err(failed(io::Error::other("no port is free")))
     }
 
-    /// The URL of the server through this proxy.
+    /// Returns a URL that reaches the server through this proxy.
     #[must_use]
     pub fn url(&self) -> String {
         self.url.clone()
     }
 
-    /// The port on 127.0.0.1.
+    /// Returns the loopback port that the proxy listens on.
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.port.number
     }
 
-    /// Sets what happens to bytes in this direction, on all connections.
+    /// Sets the flow in one direction for all connections.
     ///
-    /// Connections that have lost bytes end, unless the new flow is [`Flow::Drop`] too.
+    /// Connections that have dropped bytes are closed, unless the new flow is also [`Flow::Drop`].
     pub fn set(&self, direction: Direction, flow: Flow) {
         self.state.set(direction, flow);
     }
 
-    /// Starts a flow as soon as a request with these bytes arrives, before the server receives it.
-    /// It affects only the connection of that request, until the next [`set`](Self::set).
+    /// Applies `flow` when a request containing `bytes` arrives, before the server receives it. The
+    /// flow only affects that request's connection and lasts until the next [`set`](Self::set).
     ///
-    /// This happens once. The bytes are only found if the client sends them in one write.
+    /// The trigger fires once, and only matches if the client sends `bytes` in a single write.
     pub fn on_request_containing(&self, bytes: impl AsRef<[u8]>, direction: Direction, flow: Flow) {
         self.state.arm(bytes.as_ref().to_vec(), direction, flow);
     }
 
-    /// Whether [`on_request_containing`](Self::on_request_containing) still waits for its request.
+    /// Returns `true` if an [`on_request_containing`](Self::on_request_containing) trigger has yet
+    /// to fire.
     #[must_use]
     pub fn is_armed(&self) -> bool {
         self.state.is_armed()
     }
 
-    /// Closes all connections. Data that was not forwarded is lost.
+    /// Closes all connections, discarding any data that hasn't been forwarded.
     pub fn cut(&self) {
         self.state.cut();
     }
 
-    /// Holds back the requests on existing connections until [`deliver`](Self::deliver). New
-    /// connections work.
+    /// Holds requests on existing connections until [`deliver`](Self::deliver) is called. New
+    /// connections are unaffected.
     ///
-    /// This simulates a firewall that has forgotten a connection.
+    /// This simulates a firewall that has dropped a connection's state.
     pub fn freeze(&self) {
         self.state.freeze();
     }
 
     /// Forwards new connections to another server, as after a failover.
     pub fn redirect_to(&self, server: &Server) {
-        self.lead_to_port(server.port());
+        self.redirect_to_port(server.port());
     }
 
-    pub(crate) fn lead_to_port(&self, port: u16) {
+    pub(crate) fn redirect_to_port(&self, port: u16) {
         self.state
             .redirect_to(SocketAddr::from(([127, 0, 0, 1], port)));
     }
 
-    /// Closes all connections to clients, but not those to the server. Requests that were not
-    /// forwarded are held back until [`deliver`](Self::deliver).
+    /// Closes the client side of every connection but leaves the server side open. Pending requests
+    /// are held until [`deliver`](Self::deliver) is called.
     ///
     /// This simulates a request that arrives after the client has reconnected and sent others.
     pub fn strand(&self) {
         self.state.strand();
     }
 
-    /// Forwards the requests that [`freeze`](Self::freeze) or [`strand`](Self::strand) has held
-    /// back.
+    /// Forwards the requests held by [`freeze`](Self::freeze) or [`strand`](Self::strand).
     pub fn deliver(&self) {
         self.state.deliver();
     }
@@ -155,7 +154,7 @@ impl Proxy {
             return;
         };
         self.state.close(true);
-        // This connection wakes the thread, which closes the port.
+        // Wake the listener thread so that it closes the port.
         let _ = TcpStream::connect_timeout(&self.address(), WAKE_TIMEOUT);
         let _ = thread.join();
     }
@@ -164,40 +163,39 @@ impl Proxy {
     ///
     /// # Errors
     ///
-    /// [`ServerError::NotStarted`] if another process has taken the port meanwhile.
+    /// Returns [`ServerError::NotStarted`] if another process has taken the port in the meantime.
     pub fn accept(&self) -> Result<(), ServerError> {
         self.listen()
             .map_err(|error| ServerError::NotStarted(Arc::new(error)))
     }
 
-    /// Ends all faults: accepts connections, forwards everything, and closes connections that have
-    /// lost bytes.
+    /// Clears all faults, so that the proxy accepts connections and forwards everything again.
+    /// Connections that have dropped bytes are closed.
     pub fn heal(&self) -> Result<(), ServerError> {
         self.state.heal();
         self.accept()
     }
 
-    /// The traffic so far.
+    /// Returns a snapshot of the traffic counters.
     #[must_use]
     pub fn traffic(&self) -> Traffic {
         self.state.traffic()
     }
 
-    /// Blocks until `done` returns true for the traffic.
+    /// Blocks until the traffic counters satisfy `done`.
     ///
-    /// If the calling thread also runs the client, call [`traffic`](Self::traffic) repeatedly
-    /// instead.
+    /// If the client runs on the calling thread, poll [`traffic`](Self::traffic) instead.
     ///
     /// # Errors
     ///
-    /// [`ServerError::Late`] after a minute.
+    /// Returns [`ServerError::TimedOut`] after a minute.
     pub fn wait_until(
         &self,
         mut done: impl FnMut(&Traffic) -> bool,
     ) -> Result<Traffic, ServerError> {
         self.state
             .wait_until(&mut done)
-            .ok_or(ServerError::Late("traffic through a proxy"))
+            .ok_or(ServerError::TimedOut("traffic through a proxy"))
     }
 
     fn listen(&self) -> io::Result<()> {
@@ -233,5 +231,5 @@ impl fmt::Debug for Proxy {
     }
 }
 
-const PORTS_TO_TRY: u32 = 5;
+const MAX_PORT_ATTEMPTS: u32 = 5;
 const WAKE_TIMEOUT: Duration = Duration::from_secs(5);

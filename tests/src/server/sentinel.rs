@@ -1,19 +1,21 @@
+//! Runs a Redis Sentinel deployment and triggers failovers.
+
 use std::{collections::HashMap, fs, sync::Arc, time::Duration};
 
 use redis::FromRedisValue;
 
 use super::{Options, Server, ServerError, Servers, temp_dir::TempDir, wait};
 
-/// A master with replicas, and sentinels that promote a replica if the master fails.
+/// A Redis Sentinel deployment: a master, its replicas and the sentinels that monitor them.
 ///
-/// All processes end when this is dropped, even by a panic.
+/// All processes are killed on drop, even during a panic.
 ///
 /// ```no_run
 /// use redlocks_tests::server::Sentinel;
 ///
 /// let mut deployment = Sentinel::start(1, 3)?;
 /// let before = deployment.master()?.port();
-/// deployment.fail_over()?; // kills the master, and waits until a replica is promoted
+/// deployment.fail_over()?; // kills the master and waits until a replica is promoted
 /// assert_ne!(deployment.master()?.port(), before);
 /// # Ok::<(), redlocks_tests::server::ServerError>(())
 /// ```
@@ -21,15 +23,16 @@ use super::{Options, Server, ServerError, Servers, temp_dir::TempDir, wait};
 pub struct Sentinel {
     servers: Servers,
     sentinels: Servers,
-    /// The configuration files of the sentinels, which they also write.
+    /// Holds the sentinels' configuration files, which they rewrite at run time.
     _dir: TempDir,
 }
 
 impl Sentinel {
-    /// The name of the master in the configuration of the sentinels.
+    /// The name under which the sentinels monitor the master.
     pub const NAME: &str = "main";
 
-    /// Starts a master with this many replicas and sentinels, and waits until they are ready.
+    /// Starts a master with the given number of replicas and sentinels, and waits until they're
+    /// ready.
     ///
     /// A failover needs a replica and a majority of the sentinels, and takes one to three seconds.
     /// It only happens while a test [waits for it](Self::wait_for_promotion), so that a busy
@@ -37,27 +40,25 @@ impl Sentinel {
     ///
     /// # Errors
     ///
-    /// As [`Server::start`], if `sentinels` is 0, and [`ServerError::NotAgreed`] if the processes
-    /// do not find each other.
+    /// Fails if `sentinels` is 0, or for the same reasons as [`Server::start`]. Returns
+    /// [`ServerError::NotConverged`] if the processes don't discover each other.
     pub fn start(replicas: usize, sentinels: usize) -> Result<Self, ServerError> {
         Self::with(replicas, sentinels, &Options::new(), &Options::new())
     }
 
-    /// As [`start`](Self::start), with options for the servers, and others for the sentinels.
+    /// Like [`start`](Self::start), but with separate options for the servers and the sentinels.
     pub fn with(
         replicas: usize,
         sentinels: usize,
-        of_servers: &Options,
-        of_sentinels: &Options,
+        server_options: &Options,
+        sentinel_options: &Options,
     ) -> Result<Self, ServerError> {
         if sentinels == 0 {
-            return Err(ServerError::nothing_to_start(
-                "a deployment needs a sentinel",
-            ));
+            return Err(ServerError::invalid_count("a deployment needs a sentinel"));
         }
-        let master = server_options(of_servers).start()?;
+        let master = with_replication(server_options).start()?;
         let follow = format!("127.0.0.1 {}", master.port());
-        let replica = server_options(of_servers).args(["--replicaof", &follow]);
+        let replica = with_replication(server_options).args(["--replicaof", &follow]);
         let mut servers = vec![master];
         for _ in 0..replicas {
             servers.push(replica.clone().start()?);
@@ -65,20 +66,20 @@ impl Sentinel {
 
         let not_written = |error| ServerError::NotStarted(Arc::new(error));
         let dir = TempDir::new().map_err(not_written)?;
-        let config = sentinel_config(servers[0].port(), sentinels / 2 + 1, of_servers);
+        let config = sentinel_config(servers[0].port(), sentinels / 2 + 1, server_options);
         let sentinels = (0..sentinels)
             .map(|index| {
                 let file = dir.path().join(format!("{index}.conf"));
                 fs::write(&file, &config).map_err(not_written)?;
                 let sentinel = Options {
                     config_file: Some(file),
-                    ..of_sentinels.clone()
+                    ..sentinel_options.clone()
                 };
                 let sentinel = sentinel.args(["--sentinel"]).start()?;
                 shorten_periods(&sentinel);
-                // After a pause of two seconds, a sentinel would do nothing for half a minute (TILT
-                // mode). By then, the replica of a dead master is too outdated to be promoted. This
-                // command needs Redis 7.
+                // A two-second pause would put the sentinel in TILT mode for 30 seconds, by which
+                // time a dead master's replica is too stale to promote. This command requires Redis
+                // 7.
                 let _ = sentinel.cmd::<()>(&["SENTINEL", "DEBUG", "TILT-TRIGGER", "3600000"]);
                 Ok(sentinel)
             })
@@ -95,43 +96,43 @@ impl Sentinel {
         Ok(deployment)
     }
 
-    /// The URLs of the sentinels.
+    /// Returns the sentinels' URLs.
     #[must_use]
     pub fn urls(&self) -> Vec<String> {
         self.sentinels.urls()
     }
 
-    /// The first master, and then its replicas.
+    /// Returns the original master, followed by its replicas.
     #[must_use]
     pub fn servers(&mut self) -> &mut Servers {
         &mut self.servers
     }
 
-    /// The sentinels.
+    /// Returns the sentinels.
     #[must_use]
     pub fn sentinels(&mut self) -> &mut Servers {
         &mut self.sentinels
     }
 
-    /// The master according to the sentinels. It may have failed meanwhile.
+    /// Returns the master that the sentinels report, which may have failed since.
     ///
     /// # Errors
     ///
-    /// [`ServerError::NotAgreed`] if no majority of the sentinels reports the same master.
+    /// Returns [`ServerError::NotConverged`] unless a majority of sentinels agree on a master.
     pub fn master(&self) -> Result<&Server, ServerError> {
-        self.index_of_master().map(|index| &self.servers[index])
+        self.master_index().map(|index| &self.servers[index])
     }
 
     /// Like [`master`](Self::master), but returns a mutable reference.
     pub fn master_mut(&mut self) -> Result<&mut Server, ServerError> {
-        self.index_of_master().map(|index| &mut self.servers[index])
+        self.master_index().map(|index| &mut self.servers[index])
     }
 
-    /// Kills the master, and waits until a replica is promoted.
+    /// Kills the master and waits until a replica is promoted.
     ///
     /// # Errors
     ///
-    /// [`ServerError::NotAgreed`] if there are too few sentinels, or no replica.
+    /// Returns [`ServerError::NotConverged`] if there are too few sentinels or no replica.
     pub fn fail_over(&mut self) -> Result<&Server, ServerError> {
         let master = self.master_mut()?;
         let port = master.port();
@@ -139,47 +140,48 @@ impl Sentinel {
         self.wait_for_promotion(port)
     }
 
-    /// Makes a planned failover: a replica becomes the master, and the master a replica. No server
-    /// is killed.
+    /// Performs a planned failover, in which the master and a replica swap roles and no server is
+    /// killed.
     ///
     /// # Errors
     ///
-    /// [`ServerError::NotAgreed`] if no replica is promoted.
-    pub fn switch(&self) -> Result<(), ServerError> {
+    /// Returns [`ServerError::NotConverged`] if no replica is promoted.
+    pub fn planned_failover(&self) -> Result<(), ServerError> {
         let sentinel = &self.sentinels[0];
         let former = self.master()?.port();
         wait::until([sentinel], "a planned failover", || {
             if master_port(sentinel).ok()? != former {
                 return Some(());
             }
-            // Repeated, because the sentinel rejects or aborts the failover if the replica is slow.
+            // Keep retrying, since the sentinel rejects or aborts the failover if the replica is
+            // slow.
             let _ = sentinel.cmd::<()>(&["SENTINEL", "FAILOVER", Self::NAME]);
             None
         })
     }
 
-    /// Waits until the master is no longer the server on port `former`. During the wait, the
-    /// sentinels replace a master that is silent for half a second.
+    /// Waits until the server on port `former` is no longer the master. During the wait, the
+    /// sentinels replace a master that is unresponsive for half a second.
     ///
     /// # Errors
     ///
-    /// [`ServerError::NotAgreed`] if no replica is promoted.
+    /// Returns [`ServerError::NotConverged`] if no replica is promoted.
     pub fn wait_for_promotion(&self, former: u16) -> Result<&Server, ServerError> {
         let index = wait::until(self.sentinels.iter(), "a new master", || {
             // Set this on every iteration, because a sentinel may have missed the previous command.
-            self.set_down_after(SHORT_SILENCE);
+            self.set_down_after(SHORT_DOWN_AFTER);
             let index = self.index_reported_by_majority()?;
             let server = &self.servers[index];
-            // The former master may hang, so it must not receive a request.
+            // Don't query the former master, which may be hung.
             (server.port() != former && is_master(server)).then_some(index)
         });
-        self.set_down_after(LONG_SILENCE);
+        self.set_down_after(LONG_DOWN_AFTER);
         Ok(&self.servers[index?])
     }
 
-    /// Sets how long a master can be silent before the sentinels replace it.
-    fn set_down_after(&self, silence: Duration) {
-        let millis = silence.as_millis().to_string();
+    /// Sets how long a master can be unresponsive before the sentinels replace it.
+    fn set_down_after(&self, down_after: Duration) {
+        let millis = down_after.as_millis().to_string();
         let set = [
             "SENTINEL",
             "SET",
@@ -188,12 +190,12 @@ impl Sentinel {
             &millis,
         ];
         for sentinel in self.sentinels.iter() {
-            // Sentinels that were killed do not answer.
+            // Ignore errors from sentinels that have been killed.
             let _ = send::<()>(sentinel, &set);
         }
     }
 
-    fn index_of_master(&self) -> Result<usize, ServerError> {
+    fn master_index(&self) -> Result<usize, ServerError> {
         wait::until(self.sentinels.iter(), "a master", || {
             self.index_reported_by_majority()
         })
@@ -208,7 +210,7 @@ impl Sentinel {
         })
     }
 
-    /// Whether each sentinel knows all others, and each replica has the master's data.
+    /// Returns `true` once the sentinels have discovered each other and every replica has synced.
     fn is_complete(&self) -> bool {
         let others = (self.sentinels.len() - 1).to_string();
         let replicas = (self.servers.len() - 1).to_string();
@@ -221,15 +223,15 @@ impl Sentinel {
                     && fields.get("flags").is_some_and(|flags| flags == "master")
             })
         };
-        let follows = |replica: &Server| {
+        let is_synced = |replica: &Server| {
             let info = replica.cmd::<String>(&["INFO", "replication"]);
             info.is_ok_and(|info| info.contains("master_link_status:up"))
         };
-        self.servers[1..].iter().all(follows) && self.sentinels.iter().all(knows_all)
+        self.servers[1..].iter().all(is_synced) && self.sentinels.iter().all(knows_all)
     }
 }
 
-/// The port of the master according to this sentinel.
+/// Returns the master's port as reported by `sentinel`.
 fn master_port(sentinel: &Server) -> redis::RedisResult<u16> {
     let command = ["SENTINEL", "GET-MASTER-ADDR-BY-NAME", Sentinel::NAME];
     let (_, port): (String, u16) = send(sentinel, &command)?;
@@ -249,9 +251,9 @@ fn is_master(server: &Server) -> bool {
     info.is_ok_and(|info| info.contains("role:master"))
 }
 
-/// Options that each server needs, because any of them can become a replica of any other.
-fn server_options(options: &Options) -> Options {
-    // By default, a master waits five seconds for other replicas.
+/// Adds the options that allow any server to become a replica of any other.
+fn with_replication(options: &Options) -> Options {
+    // By default, a master delays the sync by five seconds in case more replicas connect.
     let options = options.clone().args(["--repl-diskless-sync-delay", "0"]);
     let options = options.args(["--rename-command", "SLAVEOF", SLAVEOF]);
     match options.password.clone() {
@@ -260,20 +262,21 @@ fn server_options(options: &Options) -> Options {
     }
 }
 
-/// The configuration file of a sentinel. After a split vote, the next election begins soon.
-fn sentinel_config(port: u16, quorum: usize, of_servers: &Options) -> String {
+/// Generates a sentinel's configuration file. The short failover timeout ensures a quick reelection
+/// after a split vote.
+fn sentinel_config(port: u16, quorum: usize, server_options: &Options) -> String {
     let name = Sentinel::NAME;
     let mut lines = vec![
         format!("sentinel monitor {name} 127.0.0.1 {port} {quorum}"),
         format!(
             "sentinel down-after-milliseconds {name} {}",
-            LONG_SILENCE.as_millis()
+            LONG_DOWN_AFTER.as_millis()
         ),
         format!("sentinel failover-timeout {name} 2000"),
         format!("sentinel rename-command {name} SLAVEOF {SLAVEOF}"),
     ];
-    if let Some(password) = &of_servers.password {
-        // Without quotes, the password would end at a space.
+    if let Some(password) = &server_options.password {
+        // Quote the password in case it contains spaces.
         let quoted: String = password
             .bytes()
             .map(|byte| format!("\\x{byte:02x}"))
@@ -283,14 +286,14 @@ fn sentinel_config(port: u16, quorum: usize, of_servers: &Options) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Shortens the periods of a sentinel's requests, if it supports that (Redis 7).
+/// Makes a sentinel poll more often, where supported (Redis 7).
 ///
 /// Some periods must not be too short:
 ///
-/// * After four periods of `PUBLISH`, other sentinels assume that a promoted replica is
-///   misconfigured, and make it a replica again. The sentinel that promotes it notices the
-///   promotion only within a second.
-/// * A replica that has not answered for five periods of `PING` is not promoted.
+/// * After four `PUBLISH` periods, the other sentinels assume that a promoted replica is
+///   misconfigured and demote it. The promoting sentinel can take up to a second to notice the
+///   promotion.
+/// * A replica that hasn't responded for five `PING` periods isn't eligible for promotion.
 fn shorten_periods(sentinel: &Server) {
     let periods = [
         ("INFO-PERIOD", "100"),
@@ -308,7 +311,7 @@ const SLAVEOF: &str = "SLAVEOF-OF-REDLOCKS-TESTS";
 
 const SENTINEL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a master can be silent before it is replaced. The short limit applies while a test
-/// waits for a failover.
-const LONG_SILENCE: Duration = Duration::from_secs(60);
-const SHORT_SILENCE: Duration = Duration::from_millis(500);
+/// How long a master can be unresponsive before it's replaced. The short limit applies while a test
+/// is waiting for a failover.
+const LONG_DOWN_AFTER: Duration = Duration::from_secs(60);
+const SHORT_DOWN_AFTER: Duration = Duration::from_millis(500);

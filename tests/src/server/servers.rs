@@ -1,18 +1,20 @@
+//! Runs multiple independent Redis servers for quorum tests.
+
 use std::ops::{Deref, DerefMut};
 
 use super::{Options, Server, ServerError};
 
-/// Several independent servers, for the nodes of a redlock. Dereferences to a slice.
+/// A group of independent Redis servers, one per node. Dereferences to a slice.
 #[derive(Debug)]
 pub struct Servers(Vec<Server>);
 
 impl Servers {
-    /// Starts this many servers without password and persistence.
+    /// Starts `count` servers with no password or persistence.
     pub fn start(count: usize) -> Result<Self, ServerError> {
         Self::with(count, &Options::new())
     }
 
-    /// Starts this many servers with the same options.
+    /// Starts `count` servers with the same options.
     pub fn with(count: usize, options: &Options) -> Result<Self, ServerError> {
         (0..count)
             .map(|_| options.clone().start())
@@ -20,7 +22,7 @@ impl Servers {
             .map(Self)
     }
 
-    /// The URLs of all servers.
+    /// Returns the URLs of all servers.
     #[must_use]
     pub fn urls(&self) -> Vec<String> {
         self.iter().map(Server::url).collect()

@@ -1,5 +1,5 @@
-//! Keeps the data folder of a new database beside the test program, among the other results of the
-//! build. Creating one takes a second of processor time, and copying it takes much less.
+//! Caches an initialized data directory next to the test binary. Initializing a database takes a
+//! second of CPU time, whereas copying one is cheap.
 
 use std::{
     env, fs, io,
@@ -10,14 +10,14 @@ use std::{
 
 use super::{ServerError, programs, temp_dir::TempDir};
 
-/// Returns the template for this program. If there is none, the command of `initialize` must create
-/// the folder `data` in the given one.
+/// Returns the template for `program`, creating it if necessary. `initialize` must return a command
+/// that creates `data` inside the given directory.
 pub(crate) fn find_or_create(
     kind: &str,
     program: &Path,
     initialize: impl FnOnce(&Path) -> io::Result<Command>,
 ) -> Result<PathBuf, ServerError> {
-    // Another installation gets another template.
+    // Key the template by the binary's size and mtime, so that each installation gets its own.
     let file = program.metadata()?;
     let name = format!("{kind}-template-{}-{}", file.size(), file.mtime());
     let mut build = env::current_exe()?;
@@ -27,13 +27,14 @@ pub(crate) fn find_or_create(
         return Ok(template);
     }
 
-    // The user of the server may have no access to the folder of the build.
+    // The server's user may not have access to the build directory.
     let created = TempDir::new()?;
     if !initialize(created.path())?.status()?.success() {
         return Err(io::Error::other(programs::log(created.path())).into());
     }
 
-    // Other processes see either the whole template or none. The first to finish provides it.
+    // Publish with an atomic rename, so that no process sees a partial template. The first to
+    // finish wins.
     let staging = TempDir::inside(&build)?;
     let staged = staging.path().join("data");
     copy(&created.path().join("data"), &staged, |_| Ok(()))?;
@@ -43,7 +44,7 @@ pub(crate) fn find_or_create(
     }
 }
 
-/// Copies a folder, and calls `finish` for each new file and folder.
+/// Recursively copies a directory, calling `finish` on each new file and directory.
 pub(crate) fn copy(from: &Path, to: &Path, finish: fn(&Path) -> io::Result<()>) -> io::Result<()> {
     if from.is_dir() {
         fs::DirBuilder::new().mode(0o700).create(to)?;

@@ -1,3 +1,5 @@
+//! Waits for a group of Redis servers to converge.
+
 use std::{
     thread,
     time::{Duration, Instant},
@@ -5,7 +7,8 @@ use std::{
 
 use super::{Server, ServerError};
 
-/// Calls `probe` until it returns a value. `what` is the state that the servers should reach.
+/// Polls `probe` until it returns a value. `what` describes the expected state in the timeout
+/// error.
 pub(super) fn until<'a, T>(
     servers: impl IntoIterator<Item = &'a Server>,
     what: &str,
@@ -17,9 +20,9 @@ pub(super) fn until<'a, T>(
             return Ok(found);
         }
         if Instant::now() >= deadline {
-            return Err(ServerError::NotAgreed {
+            return Err(ServerError::NotConverged {
                 ports: servers.into_iter().map(Server::port).collect(),
-                patience: TIMEOUT,
+                timeout: TIMEOUT,
                 what: what.to_owned(),
             });
         }

@@ -1,4 +1,4 @@
-//! The part of [`Node`] that lists and resets locks, and its defects.
+//! Listing and resetting locks on [`Node`], with injectable defects.
 
 use redlock_core::{
     Cursor, FailureKind, LockEntry, LockNode, LockPage, NodeError, Resource, Token,
@@ -13,8 +13,8 @@ impl Node {
         prefix: &str,
         from: Option<&Cursor>,
     ) -> Result<LockPage, NodeError> {
-        let nothing = Resource::new("\u{1}nothing").expect("it is not empty");
-        if self.reach(&nothing).await?.is_none() {
+        let placeholder = Resource::new("\u{1}nothing").expect("the name is not empty");
+        if self.reach(&placeholder).await?.is_none() {
             return Ok(LockPage::default());
         }
         let locks = &self.store.locks;
@@ -23,24 +23,24 @@ impl Node {
         } else {
             from
         };
-        let searched = if self.has(ListTreatsPrefixesAsPatterns) {
+        let search_prefix = if self.has(ListTreatsPrefixesAsPatterns) {
             prefix.trim_end_matches('*')
         } else {
             prefix
         };
-        let mut page = match self.has(PagesBeginAtAnIndex) {
-            true => self.page_by_index(searched, from).await?,
-            false => locks.list(searched, from).await?,
+        let mut page = match self.has(ListPaginatesByOffset) {
+            true => self.page_by_offset(search_prefix, from).await?,
+            false => locks.list(search_prefix, from).await?,
         };
         while self.has(ListHasOnePage)
             && let Some(next) = page.next.take()
         {
-            let more = locks.list(searched, Some(&next)).await?;
+            let more = locks.list(search_prefix, Some(&next)).await?;
             page.locks.extend(more.locks);
             page.next = more.next;
         }
         if from.is_none() {
-            page.locks.extend(self.wrong_entries(prefix));
+            page.locks.extend(self.spurious_entries(prefix));
         }
         Ok(page)
     }
@@ -53,10 +53,10 @@ impl Node {
         let holder = self.holder(resource).await?;
         match self.defect {
             Some(ResetDoesNothing) => return Ok(holder),
-            Some(ResetReturnsAnotherToken) => {
+            Some(ResetReturnsWrongToken) => {
                 locks.reset(resource).await?;
                 return Ok(Some(
-                    Token::from_bytes(*b"operator").expect("it is not empty"),
+                    Token::from_bytes(*b"operator").expect("the token is not empty"),
                 ));
             }
             Some(ResetDeletesAllLocks) => {
@@ -77,8 +77,8 @@ impl Node {
         Ok(token)
     }
 
-    /// Pages by index, which is a defect: deleting earlier locks shifts the later ones.
-    async fn page_by_index(
+    /// Paginates by offset, which is a defect because deleting earlier locks shifts the later ones.
+    async fn page_by_offset(
         &self,
         prefix: &str,
         from: Option<&Cursor>,
@@ -89,7 +89,7 @@ impl Node {
         let matching = keys
             .iter()
             .skip(start)
-            .take(PAGE)
+            .take(PAGE_SIZE)
             .filter(|key| key.resource.as_str().starts_with(prefix));
         let locks = matching.map(|key| {
             LockEntry::new(
@@ -99,26 +99,27 @@ impl Node {
             )
             .with_waiting(self.store.locks.queue(&key.resource).len())
         });
-        let next = (start + PAGE < keys.len()).then(|| Cursor::new(vec![0; start + PAGE]));
+        let next =
+            (start + PAGE_SIZE < keys.len()).then(|| Cursor::new(vec![0; start + PAGE_SIZE]));
         match store.list("", None).await {
             Err(error) if error.kind() == FailureKind::Unreachable => Err(error),
             _ => Ok(LockPage::new(locks.collect(), next)),
         }
     }
 
-    /// Entries that are not locks.
-    fn wrong_entries(&self, prefix: &str) -> Vec<LockEntry> {
+    /// Returns the entries that a defective node lists even though they aren't held locks.
+    fn spurious_entries(&self, prefix: &str) -> Vec<LockEntry> {
         let extras = self.store.extras();
-        let wrong: Vec<Resource> = match self.defect {
-            Some(ListIncludesCounters) if extras.largest > Default::default() => {
-                vec![Resource::new("counters").expect("it is not empty")]
+        let spurious: Vec<Resource> = match self.defect {
+            Some(ListIncludesCounters) if extras.max_fence > Default::default() => {
+                vec![Resource::new("counters").expect("the name is not empty")]
             }
             Some(ListIncludesForeignKeys) => extras.foreign.keys().cloned().collect(),
             Some(ListIncludesExpiredLocks) => extras.last.keys().cloned().collect(),
             _ => Vec::new(),
         };
-        let token = Token::from_bytes(*b"?").expect("it is not empty");
-        wrong
+        let token = Token::from_bytes(*b"?").expect("the token is not empty");
+        spurious
             .into_iter()
             .filter(|resource| resource.as_str().starts_with(prefix))
             .map(|resource| LockEntry::new(resource, Some(token.clone()), None))
@@ -126,5 +127,5 @@ impl Node {
     }
 }
 
-/// How many keys one page searches.
-const PAGE: usize = 10;
+/// The number of keys scanned per page.
+const PAGE_SIZE: usize = 10;

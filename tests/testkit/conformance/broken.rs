@@ -1,5 +1,5 @@
-//! Checks that the conformance suite finds defects: each rule is broken by some defect, and each
-//! defect breaks some rule.
+//! Verifies that the conformance suite catches defects injected into an in-memory node: every rule
+//! catches some defect, and every defect violates some rule.
 
 mod features;
 mod locks;
@@ -14,7 +14,7 @@ use crate::conformance::{
 };
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_a_defect_follows_every_rule() {
+async fn correct_node_passes_every_rule() {
     let report = Report::run("sound", async || DefectiveStore::new(None)).await;
     for (_, rule, outcome) in report.outcomes() {
         assert_eq!(*outcome, Outcome::Passed, "{rule:?}");
@@ -23,7 +23,7 @@ async fn a_node_without_a_defect_follows_every_rule() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn defects_break_the_expected_rules() {
+async fn defects_fail_expected_rules() {
     for (defect, name) in expected() {
         let rule = Rule::named(name).unwrap();
         let outcome = check(rule, &DefectiveStore::new(Some(defect))).await;
@@ -35,43 +35,43 @@ async fn defects_break_the_expected_rules() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn racing_threads_and_crashing_holders_find_these_defects() {
+async fn racing_holders_rule_catches_concurrency_and_expiry_defects() {
     let rule = Rule::named("racing_holders_never_overlap").unwrap();
     for (defect, symptom) in [
         (OverwritesExpiredLocks, "another holder"),
         (BlocksBetweenReadAndWrite, "another holder"),
         (TimersOutliveReleases, "another holder"),
-        (TimersOfWholeSecondsOutliveReleases, "3000 ms"),
+        (WholeSecondTimersOutliveReleases, "3000 ms"),
         (OnlyInspectRemovesExpiredLocks, "still refused"),
         (CountersAreCached, "the counter went from"),
     ] {
         let outcome = check(rule, &DefectiveStore::new(Some(defect))).await;
         assert!(
-            matches!(&outcome, Outcome::Failed(how) if how.contains(symptom)),
+            matches!(&outcome, Outcome::Failed(message) if message.contains(symptom)),
             "{defect:?}: {outcome:?}"
         );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_never_answers_breaks_every_rule() {
-    let report = Report::run("silent", async || DefectiveStore::new(Some(NeverAnswers))).await;
+async fn unresponsive_node_fails_every_rule() {
+    let report = Report::run("silent", async || DefectiveStore::new(Some(NeverResponds))).await;
     for (_, rule, outcome) in report.outcomes() {
         assert!(
-            matches!(outcome, Outcome::Failed(how) if how.contains("check timed out")),
+            matches!(outcome, Outcome::Failed(message) if message.contains("check timed out")),
             "{rule:?}"
         );
     }
 }
 
 #[test]
-fn every_rule_is_broken_by_a_defect() {
-    let broken: BTreeSet<_> = expected().map(|(_, rule)| rule).collect();
+fn every_rule_is_covered_by_a_defect() {
+    let covered: BTreeSet<_> = expected().map(|(_, rule)| rule).collect();
     let rules: BTreeSet<_> = Rule::ALL.iter().map(|rule| rule.name()).collect();
-    assert_eq!(broken, rules);
+    assert_eq!(covered, rules);
 }
 
-/// Pairs of a defect and a rule that finds it. The defect may break other rules too.
+/// Pairs each defect with a rule that catches it. The defect may violate other rules too.
 type Expected = &'static [(Defect, &'static str)];
 
 fn expected() -> impl Iterator<Item = (Defect, &'static str)> {

@@ -1,4 +1,5 @@
-//! A store of records whose clock shows only whole seconds, and which compares versions.
+//! Tests clock tolerance against an in-memory record store that has a one-second clock resolution
+//! and compares records by version.
 
 use std::{
     collections::BTreeMap,
@@ -15,20 +16,20 @@ use redlocks::{
     },
 };
 
-/// The data and the version of a record.
+/// A record's data and version.
 type Versioned = (Vec<u8>, u64);
 
 #[derive(Clone, Default)]
-struct Coarse {
+struct CoarseClockStore {
     records: Arc<Mutex<BTreeMap<RecordKey, Versioned>>>,
-    /// What the store tells its node.
-    of_store: Duration,
-    /// What the subject tells the suite.
-    of_subject: Duration,
+    /// The clock tolerance that the store declares to its node.
+    store_tolerance: Duration,
+    /// The clock tolerance that the subject declares to the suite.
+    subject_tolerance: Duration,
 }
 
 #[async_trait]
-impl RecordStore for Coarse {
+impl RecordStore for CoarseClockStore {
     fn label(&self) -> &str {
         "coarse"
     }
@@ -38,12 +39,12 @@ impl RecordStore for Coarse {
     }
 
     fn clock_tolerance(&self) -> Duration {
-        self.of_store
+        self.store_tolerance
     }
 }
 
 #[async_trait]
-impl RecordConnection for Coarse {
+impl RecordConnection for CoarseClockStore {
     async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot, NodeError> {
         let seconds = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
         let now = StoreTime::from_micros(seconds.cast_signed() * 1_000_000);
@@ -71,7 +72,7 @@ impl RecordConnection for Coarse {
     }
 
     async fn keys(&mut self, _: Option<&RecordKey>, _: u32) -> Result<Vec<RecordKey>, NodeError> {
-        unreachable!("these rules list nothing")
+        unreachable!("the rules under test never list keys")
     }
 
     async fn sweep(&mut self, _: u32) -> Result<u64, NodeError> {
@@ -80,41 +81,41 @@ impl RecordConnection for Coarse {
 }
 
 #[async_trait]
-impl Subject for Coarse {
+impl Subject for CoarseClockStore {
     async fn open(&self) -> Arc<dyn LockNode> {
         Arc::new(RecordNode::new(self.clone()))
     }
 
     fn clock_tolerance(&self) -> Duration {
-        self.of_subject
+        self.subject_tolerance
     }
 }
 
-/// Checks a rule with these tolerances of the store and the subject, in seconds.
-async fn holds(rule: &str, of_store: u64, of_subject: u64) -> bool {
-    let store = Coarse {
-        of_store: Duration::from_secs(of_store),
-        of_subject: Duration::from_secs(of_subject),
-        ..Coarse::default()
+/// Returns whether `rule` passes with the given clock tolerances, in seconds.
+async fn passes(rule: &str, store_tolerance: u64, subject_tolerance: u64) -> bool {
+    let store = CoarseClockStore {
+        store_tolerance: Duration::from_secs(store_tolerance),
+        subject_tolerance: Duration::from_secs(subject_tolerance),
+        ..CoarseClockStore::default()
     };
     check(Rule::named(rule).unwrap(), &store).await == Outcome::Passed
 }
 
 #[tokio::test]
-async fn a_ttl_is_rounded_down_unless_the_store_declares_its_tolerance() {
+async fn ttl_is_rounded_down_unless_store_declares_tolerance() {
     let rule = "ttl_is_never_rounded_down";
-    let results = tokio::join!(holds(rule, 0, 1), holds(rule, 1, 1));
+    let results = tokio::join!(passes(rule, 0, 1), passes(rule, 1, 1));
     assert_eq!(results, (false, true));
 }
 
 #[tokio::test]
-async fn a_coarse_clock_is_accepted_only_from_a_subject_that_declares_it() {
+async fn coarse_clock_fails_unless_subject_declares_tolerance() {
     let rule = "new_counter_starts_from_clock";
-    assert!(holds(rule, 1, 1).await);
-    // If the machine pauses for a second at the wrong moment, the clock looks precise.
-    let undeclared = tokio::join!(holds(rule, 1, 0), async {
+    assert!(passes(rule, 1, 1).await);
+    // Check twice, because a badly timed one-second stall can make the clock look precise.
+    let undeclared = tokio::join!(passes(rule, 1, 0), async {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        holds(rule, 1, 0).await
+        passes(rule, 1, 0).await
     });
     assert_ne!(undeclared, (true, true));
 }

@@ -1,4 +1,4 @@
-//! The part of [`Node`] that handles fencing tokens, and its defects.
+//! Fencing tokens for [`Node`], with injectable defects.
 
 use std::time::Duration;
 
@@ -19,13 +19,13 @@ impl Node {
             return Ok(Vote::held_by_another(None));
         };
         let resource = &match self.has(FencedLocksAreSeparate) {
-            true => Resource::new(format!("fenced {resource}")).expect("it is not empty"),
+            true => Resource::new(format!("fenced {resource}")).expect("the name is not empty"),
             false => resource,
         };
         let locks = &self.store.locks;
         let free = self.holder(resource).await?.is_none();
         if free && self.has(FencesAreOnlyTheClock) {
-            // Lets the clock advance, as it does between the requests to a real store.
+            // Let the clock advance, as it would between requests to a real backend.
             tokio::time::sleep(Duration::from_millis(1)).await;
             locks.clear_counter(resource);
         }
@@ -34,7 +34,7 @@ impl Node {
         }
         let fence = match self.defect {
             Some(IgnoresTheRequestedFence) => Fence::default(),
-            Some(CountersAreShared) => fence.max(self.store.extras().largest),
+            Some(CountersAreShared) => fence.max(self.store.extras().max_fence),
             Some(CountersStartInTheFuture) if locks.counter(resource).is_none() => {
                 Fence::new(fence.get().max(HALF_A_DAY_LATER))
             }
@@ -44,7 +44,7 @@ impl Node {
         if self.has(FencesAreNotAtomic) {
             tokio::task::yield_now().await;
         }
-        let ttl = self.set_ttl(ttl);
+        let ttl = self.effective_ttl(ttl);
         let vote = locks.acquire_fenced(resource, token, ttl, fence).await?;
         let Vote::Granted {
             counter: Some(granted),
@@ -70,8 +70,8 @@ impl Node {
             Some(CountersAreCached) if free && cached != counter => {
                 cached.map_or(granted, |cached| Fence::new(cached.get() + 1))
             }
-            Some(FencesDoNotGrow) => counter.unwrap_or(granted),
-            Some(RepeatedAcquireIncreasesTheFence) if !free => {
+            Some(FencesDoNotIncrease) => counter.unwrap_or(granted),
+            Some(RetriedAcquireIncreasesTheFence) if !free => {
                 return locks.raise_fence(resource, token, next).await;
             }
             Some(AcceptsImplausibleFences) if free && granted <= fence => {
@@ -84,8 +84,8 @@ impl Node {
             },
             _ => granted,
         };
-        let largest = &mut self.store.extras().largest;
-        *largest = (*largest).max(granted);
+        let max_fence = &mut self.store.extras().max_fence;
+        *max_fence = (*max_fence).max(granted);
         self.counters
             .lock()
             .unwrap()
@@ -120,8 +120,8 @@ impl Node {
         else {
             return Ok(vote);
         };
-        let largest = &mut self.store.extras().largest;
-        *largest = (*largest).max(raised);
+        let max_fence = &mut self.store.extras().max_fence;
+        *max_fence = (*max_fence).max(raised);
         self.counters
             .lock()
             .unwrap()
@@ -132,16 +132,17 @@ impl Node {
 }
 
 impl Node {
-    /// The counter as returned by a script that formats numbers as text.
+    /// Returns `counter`. With `CountersAreRounded`, it loses precision as if a script had
+    /// formatted it as text.
     fn rounded(&self, counter: Fence) -> Fence {
         if !self.has(CountersAreRounded) {
             return counter;
         }
-        // Fourteen digits, as Lua formats doubles.
+        // Lua formats doubles with 14 significant digits.
         let text = format!("{:.13e}", counter.get() as f64);
-        Fence::new(text.parse::<f64>().expect("it is a number") as u64)
+        Fence::new(text.parse::<f64>().expect("a formatted float should parse") as u64)
     }
 }
 
-/// Half a day after the clocks of memory nodes start, in microseconds since 1970.
+/// Twelve hours after a `MemoryNode`'s clock starts, in microseconds since the Unix epoch.
 const HALF_A_DAY_LATER: u64 = (56 * 365 * 24 + 12) * 3600 * 1_000_000;

@@ -1,4 +1,4 @@
-//! `MemoryNode`, in virtual time.
+//! Runs the conformance suite against `MemoryNode`, with Tokio's clock paused.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! A node and a subject that have only the required methods.
+//! Runs the conformance suite against an in-memory node and a subject that implement only the
+//! required methods.
 
 use std::{
     collections::HashMap,
@@ -12,7 +13,7 @@ use redlocks::node::{
 };
 use tokio::time::Instant;
 
-/// The holder and the expiry of each lock.
+/// Maps each lock to its holder and expiry.
 #[derive(Clone, Debug, Default)]
 struct MinimalNode(Arc<Mutex<HashMap<Resource, (Token, Instant)>>>);
 
@@ -64,12 +65,12 @@ impl LockNode for MinimalNode {
     }
 }
 
-/// Reports a feature that it does not implement.
+/// A node that advertises a capability it doesn't implement.
 #[derive(Clone, Debug)]
-struct WronglyReporting(MinimalNode, Capability);
+struct MisreportingNode(MinimalNode, Capability);
 
 #[async_trait]
-impl LockNode for WronglyReporting {
+impl LockNode for MisreportingNode {
     fn label(&self) -> &str {
         self.0.label()
     }
@@ -96,7 +97,7 @@ impl<N: LockNode + Clone> Subject for Store<N> {
     }
 }
 
-/// The list is that of `docs/custom-backends.md`.
+/// The skip list matches the one in `docs/custom-backends.md`.
 mod rules {
     use super::{MinimalNode, Store};
 
@@ -111,16 +112,16 @@ mod rules {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_rules_of_the_required_methods_are_checked() {
+async fn rules_for_required_methods_are_not_skipped() {
     let report = Report::run("minimal", async || Store(MinimalNode::default())).await;
-    let held = report
+    let passed = report
         .outcomes()
         .filter(|(_, _, outcome)| **outcome == Outcome::Passed);
-    assert_eq!(held.count(), 35, "{report}");
+    assert_eq!(passed.count(), 35, "{report}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_reports_a_feature_must_support_it() {
+async fn advertising_unimplemented_capability_fails() {
     for (capability, name) in [
         (Capability::MultiLock, "multi_lock_acquires_every_resource"),
         (Capability::Fencing, "counter_increases_with_each_holder"),
@@ -128,7 +129,7 @@ async fn a_node_that_reports_a_feature_must_support_it() {
         (Capability::Queue, "unsupported_requests_are_rejected"),
         (Capability::Admin, "list_returns_all_locks"),
     ] {
-        let subject = Store(WronglyReporting(MinimalNode::default(), capability));
+        let subject = Store(MisreportingNode(MinimalNode::default(), capability));
         let outcome = check(Rule::named(name).unwrap(), &subject).await;
         assert!(
             matches!(outcome, Outcome::Failed(_)),

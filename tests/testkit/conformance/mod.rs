@@ -1,4 +1,4 @@
-//! The conformance suite, with the reference node and with nodes that break its rules.
+//! Tests the conformance suite itself, against both correct and deliberately defective nodes.
 
 mod admin;
 mod broken;

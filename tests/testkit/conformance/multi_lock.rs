@@ -1,4 +1,4 @@
-//! The part of [`Node`] that locks several resources together, and its defects.
+//! Multi-resource locks for [`Node`], with injectable defects.
 
 use redlock_core::{NodeError, Resource, ResourceSet, Token, Ttl, Vote};
 use redlock_testkit::NodeExt;
@@ -29,8 +29,8 @@ impl Node {
         };
         let locks = &self.store.locks;
         match self.defect {
-            Some(RefusesSeveralResources) => return Ok(Vote::held_by_another(None)),
-            Some(AcquiresSomeOfSeveralResources) => {
+            Some(RefusesMultiLocks) => return Ok(Vote::held_by_another(None)),
+            Some(MultiAcquireIsPartial) => {
                 for resource in resources {
                     let vote = locks.acquire(resource, token, ttl).await?;
                     if vote != Vote::granted() {
@@ -98,7 +98,7 @@ impl Node {
         token: &Token,
         notify: bool,
     ) -> Result<Vote, NodeError> {
-        let (vote, released) = self.release_own(resources, token).await?;
+        let (vote, released) = self.release_owned(resources, token).await?;
         if !notify && !self.has(MultiReleaseAlwaysNotifies) {
             return Ok(vote);
         }
@@ -120,22 +120,24 @@ impl Node {
             match self.reach(resource).await {
                 Ok(Some(resource)) => reached.push(resource),
                 Ok(None) => return Ok(None),
-                Err(_) if self.has(IgnoresErrorsOfSomeResources) => {}
+                Err(_) if self.has(IgnoresPerResourceErrors) => {}
                 Err(error) => return Err(error),
             }
         }
         if self.has(ConcatenatesResourceNames) {
             let name: String = reached.iter().map(Resource::as_str).collect();
-            reached = vec![Resource::new(name.replace("{s}", "")).expect("no name is empty")];
+            reached = vec![Resource::new(name.replace("{s}", "")).expect("the name is not empty")];
         }
         if reached.is_empty() {
             return Ok(None);
         }
-        Ok(Some(ResourceSet::new(reached).expect("it is not empty")))
+        Ok(Some(
+            ResourceSet::new(reached).expect("the set is not empty"),
+        ))
     }
 
-    /// Returns the vote, and the released resources.
-    async fn release_own(
+    /// Releases the resources that `token` holds, and returns them along with the vote.
+    async fn release_owned(
         &self,
         resources: &ResourceSet,
         token: &Token,
@@ -160,21 +162,21 @@ impl Node {
                 .cloned()
                 .collect();
         }
-        let mut own = Vec::new();
+        let mut owned = Vec::new();
         for resource in &reached {
             match self.holder(resource).await? {
-                Some(holder) if holder == *token => own.push(resource.clone()),
-                Some(_) if self.has(ReleasesResourcesOfOtherTokens) => locks.evict(resource),
+                Some(holder) if holder == *token => owned.push(resource.clone()),
+                Some(_) if self.has(MultiReleaseIgnoresTheToken) => locks.evict(resource),
                 _ => {}
             }
         }
-        if self.has(ReleasesAllResourcesOrNone) && own.len() < reached.len() {
+        if self.has(ReleasesAllResourcesOrNone) && owned.len() < reached.len() {
             return Ok((Vote::held_by_another(None), Vec::new()));
         }
         let vote = match ResourceSet::new(reached) {
             Ok(set) => locks.release(&set, token).await?,
             Err(_) => Vote::not_held(),
         };
-        failed.map_or(Ok((vote, own)), Err)
+        failed.map_or(Ok((vote, owned)), Err)
     }
 }

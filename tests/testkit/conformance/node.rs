@@ -1,4 +1,4 @@
-//! A node that supports every feature, and can have one [`Defect`].
+//! An in-memory node that supports every feature, optionally with one injected [`Defect`].
 
 use std::{
     collections::BTreeMap,
@@ -26,19 +26,19 @@ use crate::conformance::{
 pub(crate) struct Node {
     pub(crate) store: Arc<Store>,
     pub(crate) defect: Option<Defect>,
-    /// The last counter of each resource that this node has stored.
+    /// The last fencing counter this node stored for each resource.
     pub(crate) counters: Mutex<BTreeMap<Resource, Fence>>,
-    /// The [`Store::connection`] that this node has.
+    /// The [`Store::connection`] generation that this node last connected in.
     connection: AtomicU64,
-    /// Set if a dropped call has broken the node.
+    /// Whether a cancelled call has left the node unusable.
     broken: AtomicBool,
     has_acquired: AtomicBool,
     calls: AtomicU32,
-    number: u64,
+    id: u64,
 }
 
 impl Node {
-    pub(crate) fn new(store: Arc<Store>, defect: Option<Defect>, number: u64) -> Self {
+    pub(crate) fn new(store: Arc<Store>, defect: Option<Defect>, id: u64) -> Self {
         Self {
             connection: AtomicU64::new(store.connection.load(SeqCst)),
             broken: AtomicBool::new(false),
@@ -47,7 +47,7 @@ impl Node {
             counters: Mutex::default(),
             store,
             defect,
-            number,
+            id,
         }
     }
 
@@ -55,9 +55,9 @@ impl Node {
         self.defect == Some(defect)
     }
 
-    fn fails(&self, kind: FailureKind) -> NodeError {
+    fn error(&self, kind: FailureKind) -> NodeError {
         NodeError::new(
-            if self.has(ErrorsHaveAnotherLabel) {
+            if self.has(ErrorsHaveWrongLabel) {
                 "another node"
             } else {
                 "full"
@@ -66,8 +66,8 @@ impl Node {
         )
     }
 
-    /// Sends a request to the store. Returns the name under which the store knows the resource, or
-    /// `None` if the node must refuse the request instead of failing.
+    /// Simulates sending a request to the store. Returns the resource's stored name, or `None` if
+    /// the node's defect turns a failure into a refusal.
     pub(crate) async fn reach(&self, resource: &Resource) -> Result<Option<Resource>, NodeError> {
         self.calls.fetch_add(1, SeqCst);
         let mut detector = DropDetector {
@@ -76,21 +76,21 @@ impl Node {
         };
         tokio::task::yield_now().await;
         detector.done = true;
-        if self.has(NeverAnswers) {
+        if self.has(NeverResponds) {
             std::future::pending::<()>().await;
         }
         if self.broken.load(SeqCst) {
-            return Err(self.fails(FailureKind::Closed));
+            return Err(self.error(FailureKind::Closed));
         }
-        let refusing = |refuses, kind| {
+        let refuse_or_fail = |refuses, kind| {
             if refuses {
                 Ok(None)
             } else {
-                Err(self.fails(kind))
+                Err(self.error(kind))
             }
         };
-        if self.store.away.load(SeqCst) {
-            return refusing(
+        if self.store.unreachable.load(SeqCst) {
+            return refuse_or_fail(
                 self.has(UnreachableStoreCausesRefusals),
                 FailureKind::Unreachable,
             );
@@ -100,46 +100,48 @@ impl Node {
             if !self.has(NeverReconnects) {
                 self.connection.store(current, SeqCst);
             }
-            return Err(self.fails(FailureKind::Closed));
+            return Err(self.error(FailureKind::Closed));
         }
         if self.has(NeedsPreparedScripts) && !self.store.prepared.load(SeqCst) {
-            return Err(self.fails(FailureKind::Rejected));
+            return Err(self.error(FailureKind::Rejected));
         }
         if let Some(value) = self.store.extras().foreign.get_mut(resource) {
             if self.has(OverwritesForeignKeys) {
                 value.clear();
             }
-            return refusing(self.has(ForeignKeysCauseRefusals), FailureKind::Rejected);
+            return refuse_or_fail(self.has(ForeignKeysCauseRefusals), FailureKind::Rejected);
         }
         let name = resource.as_str();
         if self.has(ResourceNamesAreNotEscaped) && name.contains('\'') {
-            return Err(self.fails(FailureKind::Rejected));
+            return Err(self.error(FailureKind::Rejected));
         }
-        let same = if self.has(ResourceNamesIgnoreCase) {
+        let stored_name = if self.has(ResourceNamesIgnoreCase) {
             name.to_lowercase()
         } else {
             name.into()
         };
-        Ok(Some(Resource::new(same).expect("it is not empty")))
+        Ok(Some(
+            Resource::new(stored_name).expect("the name is not empty"),
+        ))
     }
 
-    fn stored(&self, token: &Token) -> Token {
+    fn stored_token(&self, token: &Token) -> Token {
         if self.has(TokensMustBeUtf8) {
             let text = String::from_utf8_lossy(token.as_bytes()).into_owned();
-            return Token::from_bytes(text.into_bytes()).expect("it is not empty");
+            return Token::from_bytes(text.into_bytes()).expect("the token is not empty");
         }
         token.clone()
     }
 
-    fn endless(&self, resource: &Resource) -> Option<Token> {
-        self.store.extras().endless.get(resource).cloned()
+    fn non_expiring(&self, resource: &Resource) -> Option<Token> {
+        self.store.extras().non_expiring.get(resource).cloned()
     }
 
-    fn is_last(&self, resource: &Resource, token: &Token) -> bool {
+    fn is_last_holder(&self, resource: &Resource, token: &Token) -> bool {
         self.store.extras().last.get(resource) == Some(token)
     }
 
-    /// The token that has the resource.
+    /// Returns the token that holds `resource`, if any.
     pub(crate) async fn holder(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
         Ok(match self.store.locks.inspect(resource).await? {
             KeyState::Held { token, .. } => Some(token),
@@ -147,18 +149,18 @@ impl Node {
         })
     }
 
-    pub(crate) fn set_ttl(&self, ttl: Ttl) -> Ttl {
+    pub(crate) fn effective_ttl(&self, ttl: Ttl) -> Ttl {
         let changed = match self.defect {
             Some(ShortensTtls) => ttl.get().saturating_sub(Duration::from_millis(3)),
             Some(RoundsTtlsDown) => Duration::from_secs(ttl.get().as_secs().max(2)),
-            Some(TimersOfWholeSecondsOutliveReleases) => {
+            Some(WholeSecondTimersOutliveReleases) => {
                 let now = self.store.created.elapsed();
                 Duration::from_secs((now + ttl.get()).as_secs() + 1) - now
             }
             Some(LengthensTtls) => ttl.get() + Duration::from_secs(60),
             Some(ShortensTtlsToTheQuarantine) => {
-                let most = self.store.extras().max_ttl;
-                return most.map_or(ttl, |most| ttl.min(most));
+                let max_ttl = self.store.extras().max_ttl;
+                return max_ttl.map_or(ttl, |max_ttl| ttl.min(max_ttl));
             }
             Some(TruncatesTtlsTo32Bits) => Duration::from_millis(ttl.as_millis() & 0xffff_ffff),
             _ => return ttl,
@@ -232,7 +234,7 @@ impl LockNode for Node {
         let Some(resource) = &self.reach(resource).await? else {
             return Ok(KeyState::Free);
         };
-        if let Some(token) = self.endless(resource) {
+        if let Some(token) = self.non_expiring(resource) {
             return Ok(KeyState::held(token, None));
         }
         let found = self.store.locks.inspect(resource).await?;
@@ -241,13 +243,13 @@ impl LockNode for Node {
         }
         Ok(match (self.defect, found) {
             (Some(ReservationsLookHeld), KeyState::Reserved(ticket)) => {
-                let token = Token::from_bytes(ticket.to_string()).expect("it is not empty");
+                let token = Token::from_bytes(ticket.to_string()).expect("the token is not empty");
                 KeyState::held(token, None)
             }
             (Some(InspectReturnsAFalseHolder), KeyState::Free)
                 if !self.store.extras().last.contains_key(resource) =>
             {
-                let token = Token::from_bytes(*b"?").expect("it is not empty");
+                let token = Token::from_bytes(*b"?").expect("the token is not empty");
                 KeyState::held(token, None)
             }
             (
@@ -265,7 +267,7 @@ impl LockNode for Node {
                     token, remaining, ..
                 },
             ) => {
-                let ttl = Ttl::new(Duration::from_secs(1)).expect("a second is valid");
+                let ttl = Ttl::new(Duration::from_secs(1)).expect("one second is a valid TTL");
                 self.store.locks.extend(resource, &token, ttl).await?;
                 KeyState::held(token, remaining)
             }
@@ -293,7 +295,7 @@ impl LockNode for Node {
 
     fn info(&self) -> NodeInfo {
         let server_id = match self.defect {
-            Some(ServerIdOfTheConnection) => Some(ServerId::new(self.number.into())),
+            Some(ServerIdIsPerConnection) => Some(ServerId::new(self.id.into())),
             Some(ServerIdIsConstant) => Some(ServerId::new(0)),
             _ => self.store.locks.info().server_id(),
         };
@@ -318,7 +320,7 @@ impl LockNode for Node {
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {
         self.reach(resources.first()).await?;
-        if self.has(LeavingDoesNothing) {
+        if self.has(LeaveQueueDoesNothing) {
             return Ok(());
         }
         self.store.locks.leave_queue(resources, ticket).await
@@ -338,7 +340,7 @@ impl LockNode for Node {
     }
 }
 
-/// Requests for one resource, without a fence.
+/// Unfenced, single-resource requests.
 impl Node {
     pub(crate) async fn acquire_one(
         &self,
@@ -354,11 +356,11 @@ impl Node {
             return Ok(Vote::held_by_another(None));
         };
         let resource = &resource;
-        let token = &self.stored(token);
-        let set = self.set_ttl(ttl);
-        if let Some(holder) = self.endless(resource) {
-            let own = holder == *token;
-            return Ok(if own {
+        let token = &self.stored_token(token);
+        let effective_ttl = self.effective_ttl(ttl);
+        if let Some(holder) = self.non_expiring(resource) {
+            let is_holder = holder == *token;
+            return Ok(if is_holder {
                 Vote::granted()
             } else {
                 Vote::held_by_another(None)
@@ -368,10 +370,10 @@ impl Node {
         let has_expired = holder.is_none() && self.store.extras().unreleased.contains(resource);
         match self.defect {
             Some(GrantsNothing) => return Ok(Vote::held_by_another(None)),
-            Some(RefusesRepeatedAcquires) if holder.as_ref() == Some(token) => {
+            Some(RefusesRetriedAcquires) if holder.as_ref() == Some(token) => {
                 return Ok(Vote::held_by_another(None));
             }
-            Some(RepeatedAcquireExtends) if holder.as_ref() == Some(token) => {
+            Some(RetriedAcquireExtends) if holder.as_ref() == Some(token) => {
                 return locks.extend(resource, token, ttl).await;
             }
             Some(ComparesTokenPrefixes) => {
@@ -388,7 +390,7 @@ impl Node {
                 locks.evict(resource);
             }
             Some(BlocksBetweenReadAndWrite) if holder.is_none() => {
-                // The round trip of a synchronous client.
+                // Simulate a synchronous client's round trip.
                 std::thread::sleep(Duration::from_millis(20));
                 locks.evict(resource);
             }
@@ -398,14 +400,14 @@ impl Node {
             }
             _ => {}
         }
-        let vote = match locks.acquire(resource, token, set).await {
+        let vote = match locks.acquire(resource, token, effective_ttl).await {
             Err(error)
                 if error.kind() == FailureKind::Quarantined
                     && self.has(QuarantineCausesRefusals) =>
             {
                 Vote::held_by_another(None)
             }
-            answer => answer?,
+            result => result?,
         };
         if vote == Vote::granted() {
             let mut extras = self.store.extras();
@@ -433,26 +435,26 @@ impl Node {
             return Ok(Vote::not_held());
         };
         let resource = &resource;
-        let token = &self.stored(token);
-        let set = self.set_ttl(ttl);
-        if let Some(holder) = self.endless(resource) {
+        let token = &self.stored_token(token);
+        let effective_ttl = self.effective_ttl(ttl);
+        if let Some(holder) = self.non_expiring(resource) {
             if holder != *token {
                 return Ok(Vote::held_by_another(None));
             }
             if !self.has(ExtendAddsAnExpiry) {
                 return Ok(Vote::granted());
             }
-            self.store.extras().endless.remove(resource);
+            self.store.extras().non_expiring.remove(resource);
             return locks.acquire(resource, token, ttl).await;
         }
         let holder = self.holder(resource).await?;
-        let own = holder.as_ref() == Some(token);
+        let is_holder = holder.as_ref() == Some(token);
         match self.defect {
-            Some(ExtendDoesNothing) if own => return Ok(Vote::granted()),
-            Some(ExtendSkipsOtherSessions) if own && !self.has_acquired.load(SeqCst) => {
+            Some(ExtendDoesNothing) if is_holder => return Ok(Vote::granted()),
+            Some(ExtendSkipsOtherSessions) if is_holder && !self.has_acquired.load(SeqCst) => {
                 return Ok(Vote::granted());
             }
-            Some(ExtendReplacesTheExpiry) if own => {
+            Some(ExtendReplacesTheExpiry) if is_holder => {
                 locks.evict(resource);
                 return locks.acquire(resource, token, ttl).await;
             }
@@ -464,11 +466,11 @@ impl Node {
                     return locks.extend(resource, &holder, ttl).await;
                 }
             }
-            Some(ExtendGrantsExpiredLocks) if self.is_last(resource, token) => {
+            Some(ExtendGrantsExpiredLocks) if self.is_last_holder(resource, token) => {
                 locks.extend(resource, token, ttl).await?;
                 return Ok(Vote::granted());
             }
-            Some(ExtendIsNotAtomic) if own => {
+            Some(ExtendIsNotAtomic) if is_holder => {
                 for _ in 0..3 {
                     tokio::task::yield_now().await;
                 }
@@ -479,7 +481,7 @@ impl Node {
             }
             _ => {}
         }
-        locks.extend(resource, token, set).await
+        locks.extend(resource, token, effective_ttl).await
     }
 
     pub(crate) async fn release_one(
@@ -492,7 +494,7 @@ impl Node {
             return Ok(Vote::not_held());
         };
         let resource = &resource;
-        let token = &self.stored(token);
+        let token = &self.stored_token(token);
         let holder = self.holder(resource).await?;
         match self.defect {
             Some(ReleaseDoesNothing) if holder.as_ref() == Some(token) => {
@@ -503,12 +505,14 @@ impl Node {
                 return Ok(Vote::granted());
             }
             Some(ReleaseFailsForFreeResources) if holder.is_none() => {
-                return Err(self.fails(FailureKind::Other));
+                return Err(self.error(FailureKind::Other));
             }
-            Some(RepeatedReleaseIsGranted) if holder.is_none() && self.is_last(resource, token) => {
+            Some(RepeatedReleaseIsGranted)
+                if holder.is_none() && self.is_last_holder(resource, token) =>
+            {
                 return Ok(Vote::granted());
             }
-            Some(TimersOutliveReleases | TimersOfWholeSecondsOutliveReleases) => {
+            Some(TimersOutliveReleases | WholeSecondTimersOutliveReleases) => {
                 if let KeyState::Held {
                     remaining: Some(remaining),
                     ..
@@ -545,7 +549,7 @@ impl Node {
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("Node");
-        if self.has(ShowsThePassword) {
+        if self.has(LeaksThePassword) {
             debug.field("password", &PASSWORD);
         }
         debug.finish_non_exhaustive()
@@ -566,7 +570,7 @@ impl Drop for DropDetector<'_> {
     }
 }
 
-/// Executes an acquire some time after it was dropped, unless it is cancelled.
+/// Executes an acquire request shortly after being dropped, unless `cancel` is called first.
 pub(crate) struct DelayedAcquire(Option<(MemoryNode, Resource, Token, Ttl)>);
 
 impl DelayedAcquire {

@@ -1,4 +1,4 @@
-//! The part of [`Node`] that sends notifications, and its defects.
+//! Release notifications for [`Node`], with injectable defects.
 
 use std::{sync::Arc, time::Duration};
 
@@ -53,7 +53,7 @@ impl Node {
         if reached?.is_none() {
             return Ok(stream::pending().boxed());
         }
-        let earlier = locks.subscription_count(&channel);
+        let existing_subscribers = locks.subscription_count(&channel);
         let leak = LeaksSubscription::new(self, SubscriptionsNeverEnd, &channel);
         let stream = match self.has(SubscribeReturnsTooEarly) {
             true => async move {
@@ -67,8 +67,10 @@ impl Node {
             false => locks.subscribe_to(&channel, ticket_id).await?,
         };
         Ok(match self.defect {
-            Some(OnlyTheFirstSubscriberIsNotified) if earlier > 0 => stream::pending().boxed(),
-            Some(NotificationsNameAnotherTicket) => {
+            Some(OnlyTheFirstSubscriberIsNotified) if existing_subscribers > 0 => {
+                stream::pending().boxed()
+            }
+            Some(NotificationsHaveWrongTicket) => {
                 let next = Some(Ticket::after(0, 7, Duration::ZERO));
                 stream.map(move |_| Notification::new(next)).boxed()
             }
@@ -78,8 +80,8 @@ impl Node {
                 .map(|(_, found)| found)
                 .boxed(),
             Some(DroppingAStreamEndsAll) => {
-                let ends = EndsAllStreams(Arc::clone(&self.store));
-                with(stream, ends)
+                let guard = ClosesAllStreams(Arc::clone(&self.store));
+                with_guard(stream, guard)
             }
             Some(KeepsAllNotifications) => {
                 let (sender, receiver) = mpsc::unbounded();
@@ -91,11 +93,11 @@ impl Node {
                 .filter(|chunk| std::future::ready(chunk.len() < 4))
                 .flat_map(stream::iter)
                 .boxed(),
-            _ => with(stream, leak),
+            _ => with_guard(stream, leak),
         })
     }
 
-    /// Subscribers of a resource are notified under this name.
+    /// Returns the channel on which `resource`'s subscribers are notified.
     fn channel(&self, resource: &Resource) -> Resource {
         let name = resource.as_str();
         let plain: String = name
@@ -103,7 +105,7 @@ impl Node {
             .filter(|letter| letter.is_alphanumeric())
             .collect();
         match self.has(ChannelsIgnorePunctuation) && !plain.is_empty() {
-            true => Resource::new(plain).expect("it is not empty"),
+            true => Resource::new(plain).expect("the name is not empty"),
             false => resource.clone(),
         }
     }
@@ -117,7 +119,7 @@ impl Store {
         else {
             return self.locks.notify(channel).await;
         };
-        // Only a reset notifies the subscribers of a held lock.
+        // A reset is the only way to notify subscribers while the lock is held.
         self.locks.reset(channel).await?;
         let ttl = remaining
             .and_then(|time| Ttl::new(time).ok())
@@ -126,24 +128,24 @@ impl Store {
     }
 }
 
-/// A stream that drops `kept` when it is dropped.
-fn with<T: Send + 'static>(
+/// Wraps `stream` so that `guard` is dropped along with it.
+fn with_guard<T: Send + 'static>(
     stream: BoxStream<'static, Notification>,
-    kept: T,
+    guard: T,
 ) -> BoxStream<'static, Notification> {
-    stream.inspect(move |_| _ = &kept).boxed()
+    stream.inspect(move |_| _ = &guard).boxed()
 }
 
-/// Ends all streams of the store when it is dropped.
-struct EndsAllStreams(Arc<Store>);
+/// Closes all of the store's subscriptions on drop.
+struct ClosesAllStreams(Arc<Store>);
 
-impl Drop for EndsAllStreams {
+impl Drop for ClosesAllStreams {
     fn drop(&mut self) {
         self.0.locks.close_subscriptions();
     }
 }
 
-/// When dropped, adds a subscription that is never removed.
+/// Leaks a subscription on drop.
 struct LeaksSubscription(Option<(Arc<Store>, Resource)>);
 
 impl LeaksSubscription {

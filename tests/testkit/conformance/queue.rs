@@ -1,4 +1,4 @@
-//! The part of [`Node`] that handles tickets, and its defects.
+//! The wait queue for [`Node`], with injectable defects.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ impl Node {
             }
             (Some(ReleasesIgnoreTheTicket), Operation::Release { .. }, _) => changed.ticket = None,
             (Some(QueuesAreShort), _, None) if queue.len() >= 1000 => changed.ticket = None,
-            (Some(TicketsForSeveralAreIgnored), _, _) if request.resources.len() > 1 => {
+            (Some(MultiLockTicketsAreIgnored), _, _) if request.resources.len() > 1 => {
                 changed.ticket = None;
             }
             _ => {}
@@ -49,7 +49,7 @@ impl Node {
         Ok(reply)
     }
 
-    /// The reply to a request without a ticket.
+    /// Builds the reply to a request that has no ticket, including the highest known ticket number.
     pub(crate) fn with_last_ticket(&self, request: &Request, vote: Vote) -> Reply {
         let locks = &self.store.locks;
         let resource = request.resource();

@@ -1,4 +1,4 @@
-//! The results of checks: broken rules, and rules that are not applicable.
+//! Verifies how the conformance suite reports failed and skipped rules, using in-memory nodes.
 
 use redlock_core::Capability;
 use redlock_testkit::{
@@ -12,21 +12,21 @@ use crate::conformance::{defect::Defect, memory::Memory, store::DefectiveStore};
 #[should_panic(
     expected = "After a release, the resource is free. Violation: the resource is not free."
 )]
-async fn a_broken_rule_fails_its_test() {
+async fn violated_rule_fails_its_test() {
     let subject = DefectiveStore::new(Some(Defect::ReleaseDoesNothing));
     assert_conforms("release_frees_lock", &subject, &[]).await;
 }
 
 #[tokio::test(start_paused = true)]
 #[should_panic(expected = "is not applicable: the node caches nothing on the server")]
-async fn a_rule_that_is_not_applicable_fails_unless_it_is_listed() {
+async fn inapplicable_rule_fails_unless_skipped() {
     let rule = "flushed_scripts_are_reloaded";
     assert_conforms(rule, &Memory(MemoryNode::named("a")), &[]).await;
 }
 
 #[tokio::test(start_paused = true)]
 #[should_panic(expected = "release_frees_lock is listed in `skip`, but passed")]
-async fn a_rule_that_holds_must_not_be_listed() {
+async fn skipping_passing_rule_fails() {
     assert_conforms(
         "release_frees_lock",
         &DefectiveStore::new(None),
@@ -36,8 +36,8 @@ async fn a_rule_that_holds_must_not_be_listed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rules_of_unsupported_features_are_not_applicable_and_one_word_lists_them() {
-    for (capability, word, expected) in [
+async fn unsupported_feature_can_be_skipped_by_name() {
+    for (capability, feature, expected) in [
         (Capability::MultiLock, "multi_lock", 13),
         (Capability::Fencing, "fencing", 17),
         (Capability::Notifications, "notifications", 16),
@@ -55,7 +55,7 @@ async fn rules_of_unsupported_features_are_not_applicable_and_one_word_lists_the
         let mut count = 0;
         for (_, rule, outcome) in report.outcomes() {
             if *outcome == Outcome::Skipped(reason.clone()) {
-                assert_conforms(rule.name(), &subject(), &[word]).await;
+                assert_conforms(rule.name(), &subject(), &[feature]).await;
                 count += 1;
             }
         }
@@ -65,14 +65,14 @@ async fn rules_of_unsupported_features_are_not_applicable_and_one_word_lists_the
 
 #[tokio::test(start_paused = true)]
 #[should_panic(expected = "all_subscribers_are_notified is listed in `skip`, but passed")]
-async fn a_supported_feature_must_not_be_listed() {
+async fn skipping_supported_feature_fails() {
     let node = Memory(MemoryNode::named("a"));
     assert_conforms("all_subscribers_are_notified", &node, &["notifications"]).await;
 }
 
 #[tokio::test(start_paused = true)]
 #[should_panic(expected = "there is no rule named releasing_freezes")]
-async fn a_misspelled_rule_fails() {
+async fn skipping_unknown_rule_fails() {
     assert_conforms(
         "release_frees_lock",
         &DefectiveStore::new(None),
@@ -82,7 +82,7 @@ async fn a_misspelled_rule_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_report_shows_broken_rules_and_those_that_are_not_applicable() {
+async fn report_shows_failed_and_skipped_rules() {
     let broken = Some(Defect::ReleaseIgnoresTheToken);
     let memory = Report::run("memory", async || Memory(MemoryNode::named("a"))).await;
     assert!(memory.passed());
@@ -110,7 +110,7 @@ async fn a_report_shows_broken_rules_and_those_that_are_not_applicable() {
 }
 
 #[test]
-fn every_rule_has_a_unique_name_and_a_sentence() {
+fn every_rule_has_unique_name_and_description() {
     for rule in Rule::ALL {
         assert_eq!(
             Rule::named(rule.name()).unwrap().description(),

@@ -1,4 +1,4 @@
-//! The store of a [`Node`], as a subject of the conformance suite.
+//! The storage behind [`Node`], and the [`Subject`] that exposes it to the conformance suite.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,29 +52,29 @@ pub(crate) struct Store {
     pub(crate) created: Instant,
     extras: Mutex<Extras>,
     /// Whether the store is unreachable.
-    pub(crate) away: AtomicBool,
+    pub(crate) unreachable: AtomicBool,
     /// Whether the store still has the scripts that nodes have prepared.
     pub(crate) prepared: AtomicBool,
-    /// Increased when connections are cut.
+    /// The connection generation, incremented whenever connections are closed.
     pub(crate) connection: AtomicU64,
 }
 
-/// What the store has besides its locks.
+/// State that the store tracks alongside its locks.
 #[derive(Default)]
 pub(crate) struct Extras {
-    /// Keys that were not set by a lock.
+    /// Keys that hold unrelated data instead of a lock.
     pub(crate) foreign: BTreeMap<Resource, Vec<u8>>,
     /// Locks without an expiry.
-    pub(crate) endless: BTreeMap<Resource, Token>,
+    pub(crate) non_expiring: BTreeMap<Resource, Token>,
     /// The last holder of each resource.
     pub(crate) last: BTreeMap<Resource, Token>,
     /// The resources whose last holder has not released them.
     pub(crate) unreleased: BTreeSet<Resource>,
     /// The maximum TTL that the quarantine allows.
     pub(crate) max_ttl: Option<Ttl>,
-    /// The largest fence of any holder.
-    pub(crate) largest: Fence,
-    /// Subscriptions that never end.
+    /// The highest fencing token issued so far.
+    pub(crate) max_fence: Fence,
+    /// Subscriptions that are never closed.
     pub(crate) leaked: Vec<BoxStream<'static, Notification>>,
     nodes: u64,
 }
@@ -85,7 +85,7 @@ impl Store {
             locks: MemoryNode::named("full"),
             created: Instant::now(),
             extras: Mutex::default(),
-            away: AtomicBool::new(false),
+            unreachable: AtomicBool::new(false),
             prepared: AtomicBool::new(true),
             connection: AtomicU64::new(0),
         })
@@ -105,7 +105,7 @@ impl Store {
     }
 
     pub(crate) fn extras(&self) -> MutexGuard<'_, Extras> {
-        self.extras.lock().expect("no other user panics")
+        self.extras.lock().expect("the mutex is not poisoned")
     }
 }
 
@@ -152,7 +152,7 @@ impl Subject for DefectiveStore {
     ) -> Result<(), Unsupported> {
         self.store
             .extras()
-            .endless
+            .non_expiring
             .insert(resource.clone(), token.clone());
         Ok(())
     }
@@ -185,7 +185,7 @@ impl Subject for DefectiveStore {
     }
 
     async fn make_unreachable(&self) -> Result<(), Unsupported> {
-        self.store.away.store(true, SeqCst);
+        self.store.unreachable.store(true, SeqCst);
         self.close_subscriptions();
         Ok(())
     }

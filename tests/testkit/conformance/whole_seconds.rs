@@ -1,4 +1,5 @@
-//! A store like etcd: it counts in whole seconds, at least two, and has an index of its keys.
+//! Verifies that the conformance suite catches unsafe TTL rounding. The in-memory backend mimics
+//! etcd: TTLs are whole seconds with a minimum of two, and keys are indexed.
 
 use std::time::Duration;
 
@@ -25,11 +26,11 @@ struct WholeSeconds {
 struct Roundings {
     acquire: Rounding,
     extend: Rounding,
-    /// For the remaining time, to decide whether an extension is needed.
+    /// Applied to the remaining TTL when deciding whether an extension is needed.
     remaining: Rounding,
 }
 
-const SOUND: Roundings = Roundings {
+const CORRECT: Roundings = Roundings {
     acquire: f64::ceil,
     extend: f64::ceil,
     remaining: f64::floor,
@@ -115,7 +116,7 @@ impl LockNode for WholeSeconds {
     }
 }
 
-async fn broken_rules(roundings: Roundings) -> Vec<&'static str> {
+async fn failed_rules(roundings: Roundings) -> Vec<&'static str> {
     let subject = async || {
         Store(WholeSeconds {
             store: MemoryNode::named("a"),
@@ -123,51 +124,54 @@ async fn broken_rules(roundings: Roundings) -> Vec<&'static str> {
         })
     };
     let report = Report::run("seconds", subject).await;
-    let broken = report
+    let failed = report
         .outcomes()
         .filter(|(.., outcome)| matches!(outcome, Outcome::Failed(_)));
-    broken.map(|(_, rule, _)| rule.name()).collect()
+    failed.map(|(_, rule, _)| rule.name()).collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_rounds_up_is_sound() {
-    assert_eq!(broken_rules(SOUND).await, [""; 0]);
+async fn rounding_ttl_up_passes() {
+    assert_eq!(failed_rules(CORRECT).await, [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_rounds_down_is_unsound() {
+async fn rounding_ttl_down_is_caught() {
     for rounding in [f64::floor, f64::round] {
         for roundings in [
             Roundings {
                 acquire: rounding,
-                ..SOUND
+                ..CORRECT
             },
             Roundings {
                 extend: rounding,
-                ..SOUND
+                ..CORRECT
             },
         ] {
-            assert_eq!(broken_rules(roundings).await, ["ttl_is_never_rounded_down"]);
+            assert_eq!(failed_rules(roundings).await, ["ttl_is_never_rounded_down"]);
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_overestimates_the_remaining_time_is_unsound() {
+async fn overestimating_remaining_ttl_is_caught() {
     for remaining in [f64::ceil, f64::round] {
-        let roundings = Roundings { remaining, ..SOUND };
+        let roundings = Roundings {
+            remaining,
+            ..CORRECT
+        };
         assert_eq!(
-            broken_rules(roundings).await,
+            failed_rules(roundings).await,
             ["subsecond_extension_takes_effect"]
         );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_20_ms_short_is_unsound() {
+async fn shortening_ttl_by_20_ms_is_caught() {
     let roundings = Roundings {
         acquire: |seconds| seconds - 0.02,
-        ..SOUND
+        ..CORRECT
     };
-    assert_eq!(broken_rules(roundings).await, ["ttl_is_never_rounded_down"]);
+    assert_eq!(failed_rules(roundings).await, ["ttl_is_never_rounded_down"]);
 }

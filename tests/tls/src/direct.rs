@@ -1,5 +1,5 @@
-//! An application that uses rustls directly. It lacks most of our features, so it also checks the
-//! errors that name them.
+//! Verifies that an application that uses rustls directly can also lock over TLS on a real Redis
+//! server. Since most redlocks features are disabled, it also checks the missing-feature errors.
 
 use std::{env, error::Error, process::Command};
 
@@ -14,63 +14,66 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         return run_with_server();
     };
 
-    check_missing_features();
+    assert_errors_name_missing_features();
     redlocks::open("redis://127.0.0.1")?;
     let opened = RedisNode::open(&url);
     if cfg!(feature = "only-fred") {
-        let error = opened.expect_err("the `redis` crate has no TLS");
+        let error = opened.expect_err("the `redis` crate should lack TLS support");
         assert!(error.to_string().contains("native-tls"), "{error}");
         return Ok(lock_with(redlocks::open(&url)?).await?);
     }
-    let leases = || KubernetesStore::new("https://127.0.0.1:6443", "shop", "account");
+    let open_kubernetes = || KubernetesStore::new("https://127.0.0.1:6443", "shop", "account");
     if cfg!(any(feature = "ring", feature = "aws-lc")) {
-        leases()?;
+        open_kubernetes()?;
     } else {
-        let error = leases().expect_err("there is no provider").to_string();
+        let error = open_kubernetes()
+            .expect_err("should need a provider")
+            .to_string();
         assert!(error.contains("`kubernetes-tls-ring`"), "{error}");
     }
     assert!(
         CryptoProvider::get_default().is_none(),
-        "redlocks has installed a provider"
+        "redlocks should not have installed a provider"
     );
 
     #[cfg(feature = "installed")]
     {
-        let error = opened.expect_err("there is no provider").to_string();
+        let error = opened.expect_err("should need a provider").to_string();
         let features = "`redis-tls-aws-lc` and `redis-tls-ring`";
         assert!(error.contains(features), "{error}");
         #[allow(deprecated, reason = "ring builds faster")]
         rustls::crypto::ring::default_provider()
             .install_default()
-            .expect("there is no provider");
+            .expect("no provider should be installed yet");
     }
     #[cfg(not(feature = "installed"))]
     opened?;
 
-    // The program's own use of rustls. This panics if redlocks has added a second provider.
-    #[allow(deprecated, reason = "many programs call it")]
+    // Use rustls as the application would. This panics if redlocks enabled a second provider.
+    #[allow(deprecated, reason = "many applications still call it")]
     let _ = ClientConfig::builder();
 
-    leases()?;
+    open_kubernetes()?;
     lock(RedisNode::open(&url)?).await?;
     #[cfg(feature = "fred")]
     lock(redlocks::fred::FredNode::open(&url)?).await?;
     Ok(())
 }
 
-fn check_missing_features() {
-    for (url, end) in [
+fn assert_errors_name_missing_features() {
+    for (url, suffix) in [
         ("postgress://db/shop", "rediss://, unix:// or kubernetes://"),
         ("postgres://db/shop", "the `postgres` feature"),
         ("mysql://db/shop", "the `mysql` feature"),
         ("redis-cluster://cache", "the `redis-cluster` feature"),
     ] {
         let error = redlocks::open(url).expect_err(url).to_string();
-        assert!(error.ends_with(end), "{error}");
+        assert!(error.ends_with(suffix), "{error}");
     }
     #[cfg(feature = "fred")]
     {
-        let error = redlocks::fred::FredNode::open("redis-cluster://cache").expect_err("a cluster");
+        let error = redlocks::fred::FredNode::open("redis-cluster://cache")
+            .expect_err("cluster support should be disabled");
         assert!(
             error.to_string().ends_with("`fred-cluster` feature"),
             "{error}"
@@ -78,12 +81,12 @@ fn check_missing_features() {
     }
 }
 
-/// Starts a server, and runs this program again with its URL and its certificate.
+/// Starts a TLS server and re-executes this binary with the server's URL and certificate.
 fn run_with_server() -> Result<(), Box<dyn Error>> {
     let server = Options::new().tls().start()?;
-    let certificate = server.certificate().expect("the server has TLS");
-    let mut program = Command::new(env::current_exe()?);
-    let status = program
+    let certificate = server.certificate().expect("TLS should be enabled");
+    let mut command = Command::new(env::current_exe()?);
+    let status = command
         .arg(server.url())
         .env("SSL_CERT_FILE", certificate)
         .status()?;

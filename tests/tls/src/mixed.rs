@@ -1,5 +1,5 @@
-//! Scenarios in which another dependency enables a second crypto provider, so that rustls can't
-//! choose between them.
+//! Verifies crypto provider selection when another dependency enables a second provider, so that
+//! rustls can't choose between them. Uses real Redis and SQL servers and a stub Kubernetes API.
 //!
 //! A provider can only be installed once, so each scenario runs in its own process.
 
@@ -67,7 +67,10 @@ pub(crate) async fn main() -> Result {
     let expected = match scenario.as_str() {
         "installs_selected_provider" => Some(name(&selected)),
         "keeps_installed_provider" => {
-            other.clone().install_default().expect("none is installed");
+            other
+                .clone()
+                .install_default()
+                .expect("no provider should be installed yet");
             Some(name(&other))
         }
         "installs_nothing" => None,

@@ -1,3 +1,5 @@
+//! The raw loop's `fred` adapter.
+
 use fred::{
     clients::Client,
     interfaces::{ClientLike, KeysInterface, LuaInterface},
@@ -10,7 +12,7 @@ use fred::{
 use super::{super::TTL, Library, RELEASE, Token, redis_rs::SCRIPT};
 use crate::Failure;
 
-/// fred, with a client for each server.
+/// Uses one `fred` client per server.
 pub(in crate::client) struct Fred;
 
 pub(in crate::client) struct FredCommand {

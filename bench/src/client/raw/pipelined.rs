@@ -1,3 +1,5 @@
+//! The raw loop's pipelined redis-rs adapter.
+
 use std::{mem, sync::Arc};
 
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -13,10 +15,10 @@ use tokio::{
 use super::{Library, RedisRs, Token};
 use crate::Failure;
 
-/// redis-rs, with a task for each server that sends the commands of many callers in one pipeline.
+/// Uses a background task per server to batch concurrent commands into redis-rs pipelines.
 pub(in crate::client) struct Pipelined;
 
-/// A command, and the sender for its result.
+/// A queued command and the channel for its result.
 type Queued = (Arc<Cmd>, oneshot::Sender<bool>);
 
 impl Library for Pipelined {
@@ -38,22 +40,22 @@ impl Library for Pipelined {
     }
 
     async fn send(server: Self::Server, command: &Arc<Cmd>) -> bool {
-        let (sender, answer) = oneshot::channel();
-        // If the task has ended, there is no answer.
+        let (sender, reply) = oneshot::channel();
+        // If the background task has exited, the sender is dropped and the receive below fails.
         let _ = server.send((Arc::clone(command), sender));
-        answer.await.unwrap_or(false)
+        reply.await.unwrap_or(false)
     }
 }
 
-/// Sends all commands that have arrived, after other tasks had the chance to add theirs.
+/// Sends queued commands in batches, yielding before each one so that other tasks can add to it.
 async fn run(server: MultiplexedConnection, mut queue: UnboundedReceiver<Queued>) {
-    let mut unanswered = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut batch = Vec::new();
     loop {
         tokio::select! {
             biased;
-            Some(()) = unanswered.next() => {}
-            count = queue.recv_many(&mut batch, LARGEST_BATCH) => {
+            Some(()) = in_flight.next() => {}
+            count = queue.recv_many(&mut batch, MAX_BATCH_SIZE) => {
                 if count == 0 {
                     return;
                 }
@@ -61,7 +63,7 @@ async fn run(server: MultiplexedConnection, mut queue: UnboundedReceiver<Queued>
                 while let Ok(command) = queue.try_recv() {
                     batch.push(command);
                 }
-                unanswered.push(send_batch(server.clone(), mem::take(&mut batch)));
+                in_flight.push(send_batch(server.clone(), mem::take(&mut batch)));
             }
         }
     }
@@ -72,11 +74,11 @@ async fn send_batch(mut server: MultiplexedConnection, batch: Vec<Queued>) {
     for (command, _) in &batch {
         pipeline.add_command(Cmd::clone(command));
     }
-    let answers = server.send_packed_commands(&pipeline, 0, batch.len()).await;
-    for ((_, caller), answer) in batch.into_iter().zip(answers.unwrap_or_default()) {
-        // The caller may already have a majority.
-        let _ = caller.send(matches!(answer, Value::Okay | Value::Int(1)));
+    let replies = server.send_packed_commands(&pipeline, 0, batch.len()).await;
+    for ((_, caller), reply) in batch.into_iter().zip(replies.unwrap_or_default()) {
+        // The caller stops listening once it has a quorum.
+        let _ = caller.send(matches!(reply, Value::Okay | Value::Int(1)));
     }
 }
 
-const LARGEST_BATCH: usize = 128;
+const MAX_BATCH_SIZE: usize = 128;

@@ -1,3 +1,5 @@
+//! The raw loop's redis-rs adapter.
+
 use std::sync::LazyLock;
 
 use redis::{
@@ -8,7 +10,7 @@ use redis::{
 use super::{super::TTL, Library, RELEASE, Token};
 use crate::Failure;
 
-/// redis-rs, with a multiplexed connection to each server.
+/// Uses one multiplexed redis-rs connection per server.
 pub(in crate::client) struct RedisRs;
 
 impl Library for RedisRs {
@@ -49,7 +51,7 @@ impl Library for RedisRs {
     }
 }
 
-/// A command with enough capacity for its arguments.
+/// Returns an empty command with space preallocated for its arguments.
 fn command(resource: &str) -> Cmd {
     Cmd::with_capacity(6, resource.len() + 100)
 }

@@ -148,14 +148,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_shows_its_cause() {
+    fn error_message_includes_cause() {
         let refused = std::io::Error::other("connection refused");
         let error = CacheError::new(refused);
         assert_eq!(error.to_string(), "the cache failed: connection refused");
         assert!(error.cause().is::<std::io::Error>());
-        let late = CacheError::timed_out(Duration::from_millis(50));
+        let timeout = CacheError::timed_out(Duration::from_millis(50));
         assert_eq!(
-            late.to_string(),
+            timeout.to_string(),
             "the cache failed: no response within 50ms"
         );
     }

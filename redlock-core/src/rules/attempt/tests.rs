@@ -1,3 +1,5 @@
+//! Verifies how an attempt reaches its outcome and plans cleanup, using scripted node responses.
+
 use std::time::Duration;
 
 use super::*;
@@ -15,7 +17,7 @@ fn start(nodes: usize) -> Attempt {
     )
 }
 
-fn granted(progress: AttemptProgress) -> HeldLock {
+fn unwrap_granted(progress: AttemptProgress) -> HeldLock {
     match progress {
         AttemptProgress::Granted(lock) => lock,
         other => panic!("{other:?}"),
@@ -29,13 +31,13 @@ fn validity_is_counted_from_the_start_of_the_attempt() {
         attempt.on_response(1, GRANTED, at(100)),
         AttemptProgress::Undecided
     );
-    let lock = granted(attempt.on_response(0, GRANTED, at(200)));
+    let lock = unwrap_granted(attempt.on_response(0, GRANTED, at(200)));
     assert_eq!(lock.valid_until(), at(VALIDITY));
     assert_eq!(attempt.started(), at(0));
 }
 
 #[test]
-fn an_attempt_fails_if_a_majority_grants_it_after_the_validity() {
+fn quorum_reached_after_validity_fails_attempt() {
     let mut attempt = start(1);
     let late = at(VALIDITY).saturating_add(Duration::from_nanos(1));
     let progress = attempt.on_response(0, GRANTED, late);
@@ -102,7 +104,7 @@ fn every_attempt_is_decided_after_the_timeout() {
 }
 
 #[test]
-fn a_cancelled_attempt_waits_for_every_node_before_it_releases_the_node() {
+fn cancelled_attempt_releases_nodes_only_after_they_respond() {
     let cleanup = CleanupPlan {
         release_now: nodes([]),
         release_after_response: nodes([0, 1, 2]),
@@ -111,11 +113,11 @@ fn a_cancelled_attempt_waits_for_every_node_before_it_releases_the_node() {
 }
 
 #[test]
-fn keys_of_an_attempt_expire_after_twice_their_ttl_at_the_latest() {
+fn key_expiry_bound_is_twice_the_ttl_unless_response_is_late() {
     assert_eq!(start(1).expired_everywhere_at(at(0)), at(2 * 1000 + 12));
     assert!(
         start(1).expired_everywhere_at(at(1900)) > at(1900 + 1000),
-        "a late response"
+        "a late response should push back the expiry"
     );
 }
 
@@ -125,7 +127,7 @@ fn new_lock_tracks_pending_nodes() {
     attempt.on_response(4, HELD_BY_ANOTHER, at(1));
     attempt.on_response(0, GRANTED, at(1));
     attempt.on_response(1, GRANTED, at(1));
-    let mut lock = granted(attempt.on_response(2, GRANTED, at(1)));
+    let mut lock = unwrap_granted(attempt.on_response(2, GRANTED, at(1)));
     assert_eq!(lock.confirmed(), nodes([0, 1, 2]));
     assert_eq!(lock.pending(), nodes([3]));
     assert_eq!(lock.finish(), Some(nodes([0, 1, 2])), "node 4 has no key");

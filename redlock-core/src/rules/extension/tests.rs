@@ -1,3 +1,5 @@
+//! Verifies lock extension, key restoration and lease resumption, using scripted node responses.
+
 use super::*;
 use crate::rules::{
     Drift, LateResponse, LockEnd, Timing,
@@ -7,7 +9,7 @@ use crate::rules::{
     },
 };
 
-/// Reports these responses, and returns the last result.
+/// Feeds `responses` to the extension and returns the last step.
 fn respond(
     lock: &mut HeldLock,
     extension: &mut Extension,
@@ -21,7 +23,7 @@ fn respond(
     step
 }
 
-/// Extends a lock with the responses of nodes 0 and 1.
+/// Extends the lock, with the given responses from nodes 0 and 1.
 fn extend(lock: &mut HeldLock, started: Moment, responses: [NodeResponse; 2]) -> ExtensionStep {
     let mut extension = lock.extend(ttl(1000), started).unwrap();
     respond(
@@ -33,7 +35,7 @@ fn extend(lock: &mut HeldLock, started: Moment, responses: [NodeResponse; 2]) ->
 }
 
 #[test]
-fn the_new_validity_is_counted_from_the_start_of_the_extension() {
+fn validity_is_counted_from_extension_start() {
     let mut lock = held_lock();
     lock.on_late_response(2, GRANTED);
     let mut extension = lock.extend(ttl(1000), at(300)).unwrap();
@@ -46,7 +48,7 @@ fn the_new_validity_is_counted_from_the_start_of_the_extension() {
 }
 
 #[test]
-fn an_extension_with_a_short_ttl_does_not_shorten_the_lock() {
+fn short_ttl_extension_does_not_shorten_lock() {
     let mut lock = held_lock();
     let mut extension = lock.extend(ttl(100), at(0)).unwrap();
     let step = respond(
@@ -83,7 +85,7 @@ fn extension_is_decided_once_all_asked_nodes_respond() {
 }
 
 #[test]
-fn an_expired_lock_is_lost_instead_of_extended() {
+fn expired_lock_is_lost_instead_of_extended() {
     let mut lock = held_lock();
     let loss = Loss {
         reason: LossReason::Expired,
@@ -91,11 +93,11 @@ fn an_expired_lock_is_lost_instead_of_extended() {
     };
     assert_eq!(lock.extend(ttl(1000), at(VALIDITY)), Err(loss));
     assert!(!lock.is_valid(at(0)));
-    let reported_before = Loss {
+    let already_reported = Loss {
         release: NodeSet::EMPTY,
         ..loss
     };
-    assert_eq!(lock.extend(ttl(1000), at(VALIDITY)), Err(reported_before));
+    assert_eq!(lock.extend(ttl(1000), at(VALIDITY)), Err(already_reported));
     assert_eq!(lock.finish(), None);
 }
 
@@ -113,7 +115,7 @@ fn quorum_reached_after_expiry_is_rejected() {
 }
 
 #[test]
-fn a_failed_extension_does_not_change_the_lock() {
+fn failed_extension_does_not_change_the_lock() {
     let mut lock = held_lock();
     let step = extend(&mut lock, at(100), [FAILED, FAILED]);
     assert_eq!(step, ExtensionStep::Unchanged(RoundOutcome::Unavailable));
@@ -140,7 +142,7 @@ fn a_failed_extension_does_not_change_the_lock() {
 }
 
 #[test]
-fn lock_is_lost_immediately_when_a_majority_loses_its_key() {
+fn quorum_loss_invalidates_lock_immediately() {
     for responses in [
         [NOT_HELD, NOT_HELD],
         [HELD_BY_ANOTHER, NOT_HELD],
@@ -157,17 +159,17 @@ fn lock_is_lost_immediately_when_a_majority_loses_its_key() {
             ExtensionStep::Lost(loss)
         );
         assert!(!lock.is_valid(at(102)));
-        // The original reason for the loss is kept, although the lock has since expired.
-        let reported_before = Loss {
+        // The original loss reason is preserved even though the lock has since expired.
+        let already_reported = Loss {
             release: NodeSet::EMPTY,
             ..loss
         };
-        assert_eq!(lock.extend(ttl(1000), at(VALIDITY)), Err(reported_before));
+        assert_eq!(lock.extend(ttl(1000), at(VALIDITY)), Err(already_reported));
     }
 }
 
 #[test]
-fn a_majority_without_the_key_is_also_noticed_after_the_extension_was_decided() {
+fn quorum_loss_is_detected_from_late_responses() {
     let mut lock = held_lock();
     let mut extension = lock.extend(ttl(1000), at(0)).unwrap();
     lock.on_extension_timeout(&mut extension, at(1));
@@ -186,11 +188,11 @@ fn a_majority_without_the_key_is_also_noticed_after_the_extension_was_decided() 
     );
     assert!(!lock.is_valid(at(1)));
     let again = lock.on_late_extension_response(&mut extension, 2, NOT_HELD);
-    assert_eq!(again, None, "a loss is reported once");
+    assert_eq!(again, None, "loss should only be reported once");
 }
 
 #[test]
-fn overlapping_extensions_count_in_any_order() {
+fn overlapping_extensions_succeed_in_any_order() {
     let responses = [(0, GRANTED), (1, GRANTED)];
     for (order, starts) in [([0, 1], [100, 200]), ([1, 0], [200, 200])] {
         let mut lock = held_lock();
@@ -215,7 +217,7 @@ fn overlapping_extensions_do_not_share_votes() {
 }
 
 #[test]
-fn responses_after_the_end_are_ignored() {
+fn responses_after_release_are_ignored() {
     let responses = [(0, GRANTED), (1, GRANTED)];
     let mut lock = held_lock();
     let mut extension = lock.extend(ttl(1000), at(200)).unwrap();
@@ -228,7 +230,7 @@ fn responses_after_the_end_are_ignored() {
 }
 
 #[test]
-fn late_responses_to_an_extension_show_which_nodes_have_the_key() {
+fn late_extension_responses_update_confirmed_nodes() {
     let mut lock = held_lock();
     let mut extension = lock.extend(ttl(1000), at(500)).unwrap();
     for (node, response) in [(1, NOT_HELD), (2, GRANTED), (0, FAILED)] {
@@ -244,7 +246,7 @@ fn late_responses_to_an_extension_show_which_nodes_have_the_key() {
 }
 
 #[test]
-fn an_extension_delays_the_time_at_which_the_key_has_expired_everywhere() {
+fn extension_pushes_back_key_expiry_bound() {
     let mut lock = held_lock();
     assert_eq!(lock.expired_everywhere_at(), at(2012));
     lock.extend(ttl(1000), at(500)).unwrap();
@@ -254,7 +256,7 @@ fn an_extension_delays_the_time_at_which_the_key_has_expired_everywhere() {
 }
 
 #[test]
-fn a_lock_cannot_be_extended_beyond_its_maximum_hold_time() {
+fn extension_is_capped_at_max_hold() {
     let mut lock = held_lock_with(Timing::new(Drift::default()).max_hold(1500 * MS));
     assert_eq!(lock.valid_until(), at(VALIDITY));
     assert!(!lock.is_at_max_hold());
@@ -267,7 +269,7 @@ fn a_lock_cannot_be_extended_beyond_its_maximum_hold_time() {
 }
 
 #[test]
-fn a_detached_or_released_lock_cannot_be_extended_or_lost() {
+fn detached_or_released_lock_cannot_be_extended_or_lost() {
     let loss = Loss {
         reason: LossReason::Expired,
         release: NodeSet::EMPTY,
@@ -288,7 +290,8 @@ fn a_detached_or_released_lock_cannot_be_extended_or_lost() {
     assert_eq!(released.end(), Some(LockEnd::Released));
 }
 
-/// A lock with a grace of 500 ms, extended at `at(100)` by nodes 0 and 1. Node 2 has no key.
+/// Returns a lock with a 500 ms grace period that nodes 0 and 1 extended at `at(100)`. Node 2 has
+/// no key.
 fn extended() -> (HeldLock, Extension) {
     let mut lock = held_lock_with(Timing::new(Drift::default()).grace(500 * MS));
     lock.on_late_response(2, HELD_BY_ANOTHER);
@@ -302,7 +305,7 @@ fn extended() -> (HeldLock, Extension) {
 }
 
 #[test]
-fn a_restored_key_expires_with_the_others_and_is_no_vote() {
+fn restored_key_expires_with_others_and_does_not_count_as_vote() {
     let (mut lock, mut extension) = extended();
     let missing = extension.responses().missing_key();
     assert_eq!(missing, nodes([2]));
@@ -315,7 +318,7 @@ fn a_restored_key_expires_with_the_others_and_is_no_vote() {
     assert_eq!(
         lock.restore_key(&mut extension, at(150)),
         None,
-        "the node was asked"
+        "restore should only be sent once"
     );
 
     assert_eq!(lock.on_late_response(2, GRANTED), LateResponse::Keep);
@@ -326,18 +329,18 @@ fn a_restored_key_expires_with_the_others_and_is_no_vote() {
     assert_eq!(
         lock.confirmed(),
         nodes([0, 1, 2]),
-        "the next extension is a vote"
+        "restored key should count in the next extension"
     );
 }
 
 #[test]
-fn a_key_that_is_restored_after_the_end_is_released() {
+fn key_restored_after_release_is_cleaned_up() {
     let (mut lock, mut extension) = extended();
     lock.restore_key(&mut extension, at(150)).unwrap();
     assert_eq!(
         lock.finish(),
         Some(nodes([0, 1])),
-        "a release could overtake the request"
+        "a release could overtake the restore"
     );
     assert_eq!(lock.on_late_response(2, GRANTED), LateResponse::Release);
 }
@@ -352,7 +355,7 @@ fn next_extension_retries_unresponsive_node() {
     respond(&mut lock, &mut next, &responses, at(210));
     assert!(
         lock.restore_key(&mut next, at(210)).is_some(),
-        "the first may be lost"
+        "restore should be retried in case the first was lost"
     );
     lock.extend(ttl(1000), at(300)).unwrap();
     assert_eq!(lock.finish(), Some(nodes([0, 1, 2])));
@@ -362,7 +365,7 @@ fn next_extension_retries_unresponsive_node() {
 }
 
 #[test]
-fn a_key_is_only_restored_while_the_lock_is_held() {
+fn key_is_only_restored_while_the_lock_is_held() {
     let (mut lock, mut extension) = extended();
     assert_eq!(lock.restore_key(&mut extension, at(100 + VALIDITY)), None);
     lock.finish();
@@ -381,7 +384,7 @@ fn refused_multi_key_restore_may_leave_some_keys() {
     );
 }
 
-/// Extends a lock at `at(100)`. Node 0 has failed, and node 2 has no key.
+/// Runs an extension at `at(100)` that fails because node 0 returns an error and node 2 has no key.
 fn fail_to_extend(lock: &mut HeldLock) -> Extension {
     lock.on_late_response(2, HELD_BY_ANOTHER);
     let mut extension = lock.extend(ttl(1000), at(100)).unwrap();
@@ -390,8 +393,9 @@ fn fail_to_extend(lock: &mut HeldLock) -> Extension {
     extension
 }
 
-/// A lock whose key was restored on node 2 after a failed extension, and its next extension.
-fn restored_after_a_failure() -> (HeldLock, Extension) {
+/// Restores the key on node 2 after a failed extension, then returns the lock and its next
+/// extension.
+fn restored_after_failure() -> (HeldLock, Extension) {
     let mut lock = held_lock();
     let mut extension = fail_to_extend(&mut lock);
     assert_eq!(lock.restore_key(&mut extension, at(110)), None);
@@ -408,8 +412,8 @@ fn restored_after_a_failure() -> (HeldLock, Extension) {
 }
 
 #[test]
-fn a_key_that_is_restored_after_a_failed_extension_counts_in_the_next() {
-    let (mut lock, mut next) = restored_after_a_failure();
+fn key_restored_after_failed_extension_counts_in_next_extension() {
+    let (mut lock, mut next) = restored_after_failure();
     let responses = [(0, FAILED), (1, GRANTED), (2, GRANTED)];
     let step = respond(&mut lock, &mut next, &responses, at(210));
     assert_eq!(step, ExtensionStep::Extended(at(200 + VALIDITY)));
@@ -417,8 +421,8 @@ fn a_key_that_is_restored_after_a_failed_extension_counts_in_the_next() {
 }
 
 #[test]
-fn restored_keys_do_not_undo_a_reset_that_overlaps_an_extension() {
-    let (mut lock, mut next) = restored_after_a_failure();
+fn restored_keys_do_not_undo_concurrent_reset() {
+    let (mut lock, mut next) = restored_after_failure();
     let responses = [(2, GRANTED), (1, NOT_HELD), (0, FAILED)];
     respond(&mut lock, &mut next, &responses, at(210));
     assert_eq!(lock.end(), Some(LockEnd::Lost(LossReason::QuorumLost)));
@@ -426,7 +430,7 @@ fn restored_keys_do_not_undo_a_reset_that_overlaps_an_extension() {
 }
 
 #[test]
-fn nothing_is_restored_if_no_majority_can_have_the_key() {
+fn nothing_is_restored_after_quorum_loss() {
     let mut lock = held_lock();
     let mut extension = fail_to_extend(&mut lock);
     let loss = lock.on_late_extension_response(&mut extension, 1, NOT_HELD);
@@ -435,7 +439,7 @@ fn nothing_is_restored_if_no_majority_can_have_the_key() {
 }
 
 #[test]
-fn a_failed_adoption_restores_nothing() {
+fn failed_adoption_restores_nothing() {
     for expiry in [None, Some(at(500))] {
         let timing = Timing::new(Drift::default());
         let mut lock = HeldLock::resume(quorum(3), timing, ttl(1000), at(0), expiry);
@@ -445,7 +449,7 @@ fn a_failed_adoption_restores_nothing() {
     }
 }
 
-/// Resumes a lease that was valid until `expiry`, and extends it by a second on a single node.
+/// Resumes a single-node lease that is valid until `expiry`, and extends it with a one-second TTL.
 fn resumed(timing: Timing, expiry: impl Into<Option<u64>>, now: u64) -> (HeldLock, ExtensionStep) {
     let expiry = expiry.into().map(at);
     let mut lock = HeldLock::resume(quorum(1), timing, ttl(1000), at(0), expiry);
@@ -455,7 +459,7 @@ fn resumed(timing: Timing, expiry: impl Into<Option<u64>>, now: u64) -> (HeldLoc
 }
 
 #[test]
-fn a_resumed_lease_must_be_extended_before_it_expires() {
+fn resumed_lease_must_be_extended_before_it_expires() {
     assert_eq!(
         resumed(Timing::new(Drift::default()), 300, 299).1,
         ExtensionStep::Extended(at(VALIDITY))
@@ -472,7 +476,7 @@ fn a_resumed_lease_must_be_extended_before_it_expires() {
     assert_eq!(step, ExtensionStep::Extended(at(VALIDITY)));
     let (lock, step) = resumed(Timing::new(Drift::default()), None, VALIDITY);
     assert_eq!(step, ExtensionStep::Unchanged(RoundOutcome::TooLate));
-    assert_eq!(lock.end(), None, "the nodes may still have it");
+    assert_eq!(lock.end(), None, "the nodes may still have the key");
 }
 
 #[test]
@@ -491,7 +495,7 @@ fn resuming_a_lease_never_shortens_it() {
 }
 
 #[test]
-fn after_a_success_the_refusals_of_an_earlier_extension_have_no_effect() {
+fn stale_refusals_are_ignored_after_later_extension_succeeds() {
     let mut lock = held_lock();
     lock.on_late_response(2, GRANTED);
     let [mut first, mut second, mut third] =
@@ -506,7 +510,7 @@ fn after_a_success_the_refusals_of_an_earlier_extension_have_no_effect() {
     let refusals = [(0, NOT_HELD), (2, NOT_HELD)];
     let step = respond(&mut lock, &mut first, &refusals, at(103));
     assert_eq!(step, ExtensionStep::Unchanged(RoundOutcome::Refused));
-    // If a reset has caused the refusals, restoring the keys would undo it.
+    // The refusals may be due to a reset, which restoring the keys would undo.
     assert_eq!(lock.restore_key(&mut first, at(103)), None);
 
     let step = respond(&mut lock, &mut third, &refusals, at(105));

@@ -1,3 +1,6 @@
+//! Verifies how a quorum confirms a fencing token, using scripted node responses and an exhaustive
+//! comparison with a reference model.
+
 use std::time::Duration;
 
 use super::*;
@@ -14,7 +17,7 @@ use State::{Confirmed, Failed, Raise, Undecided};
 /// The response from a node that does not support fencing.
 const WITHOUT_COUNTER: NodeResponse = GRANTED;
 
-/// The response from a node with this counter.
+/// Returns a grant from a node whose fence counter is `value`.
 const fn counter(value: u64) -> NodeResponse {
     NodeResponse::Vote(Vote::granted().with_fence(Fence::new(value)))
 }
@@ -28,10 +31,10 @@ fn start(nodes: usize) -> Attempt {
     )
 }
 
-/// What happens to a fenced attempt.
+/// An input to a fenced attempt.
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// A node responds to the request to acquire the lock.
+    /// A node responds to the acquire request.
     Voted(usize, NodeResponse),
     /// A node responds to the request to raise its counter.
     Raised(usize, NodeResponse),
@@ -69,7 +72,7 @@ fn apply(attempt: &mut Attempt, event: Event, now: Moment) -> State {
     .into()
 }
 
-/// The states of a fenced attempt on this many nodes, after each of these events.
+/// Runs a fenced attempt on `nodes` nodes and returns its state after each event.
 fn states<const N: usize>(nodes: usize, events: [Event; N]) -> [State; N] {
     let mut attempt = start(nodes).fenced();
     events.map(|event| apply(&mut attempt, event, at(1)))
@@ -93,7 +96,7 @@ fn equal_counters_confirm_the_fence_without_another_request() {
 }
 
 #[test]
-fn the_highest_counter_is_the_fence_after_a_majority_has_it() {
+fn highest_counter_becomes_fence_once_quorum_confirms() {
     let events = [
         Voted(0, counter(3)),
         Voted(1, counter(5)),
@@ -121,7 +124,7 @@ fn the_highest_counter_is_the_fence_after_a_majority_has_it() {
 }
 
 #[test]
-fn a_late_vote_can_confirm_the_fence() {
+fn late_vote_can_confirm_the_fence() {
     let after_late_vote = |value| {
         let events = [
             Voted(0, counter(3)),
@@ -145,10 +148,10 @@ fn a_late_vote_can_confirm_the_fence() {
     );
 }
 
-/// If the counter is higher, the node has set the key twice, and another holder may have had the
-/// fence in between.
+/// A higher counter means that the node set the key twice, and another holder may have been issued
+/// the fence in between.
 #[test]
-fn a_node_confirms_the_fence_only_if_its_counter_is_equal_after_the_raise() {
+fn confirmation_requires_equal_counter_after_raise() {
     for (response, expected) in [
         (counter(5), Confirmed(5)),
         (counter(6), Failed(Refused)),
@@ -168,7 +171,7 @@ fn a_node_confirms_the_fence_only_if_its_counter_is_equal_after_the_raise() {
 }
 
 #[test]
-fn the_attempt_fails_as_soon_as_no_majority_can_confirm_the_fence() {
+fn attempt_fails_as_soon_as_no_quorum_can_confirm_fence() {
     let after_lost_vote = |response| {
         let events = [
             Voted(0, counter(3)),
@@ -191,7 +194,7 @@ fn the_attempt_fails_as_soon_as_no_majority_can_confirm_the_fence() {
     assert_eq!(
         after_lost_vote(FAILED),
         refused,
-        "a single failure does not block three nodes"
+        "one failure in three nodes is not an outage"
     );
 
     let events = [
@@ -204,7 +207,7 @@ fn the_attempt_fails_as_soon_as_no_majority_can_confirm_the_fence() {
 }
 
 #[test]
-fn a_timeout_ends_the_confirmation() {
+fn timeout_fails_confirmation() {
     let events = [
         Voted(0, counter(3)),
         Voted(1, counter(5)),
@@ -238,7 +241,7 @@ fn a_timeout_ends_the_confirmation() {
 }
 
 #[test]
-fn a_fence_that_is_confirmed_after_the_validity_is_too_late() {
+fn fence_confirmed_after_expiry_is_rejected() {
     let confirmed_at = |now| {
         let mut attempt = start(2).fenced();
         apply(&mut attempt, Voted(0, counter(3)), at(1));
@@ -301,19 +304,19 @@ fn unexpected_responses_are_ignored() {
 }
 
 #[test]
-fn a_lock_without_fencing_has_no_fence() {
+fn unfenced_lock_has_no_fence() {
     let mut attempt = start(1);
     assert_eq!(apply(&mut attempt, Raised(0, counter(1)), at(1)), Undecided);
     let AttemptProgress::Granted(lock) = attempt.on_response(0, counter(7), at(1)) else {
-        panic!("the only node granted the lock");
+        panic!("a grant from the only node should acquire the lock");
     };
     assert_eq!(lock.fence(), None);
 }
 
-/// Tries all responses of up to three nodes, in every order and with a timeout at every point, and
-/// compares the result with a simple definition.
+/// Compares the outcome with a reference model for up to three nodes, covering every response in
+/// every order, with a timeout at every step.
 #[test]
-fn every_order_of_responses_leads_to_the_specified_result() {
+fn every_response_order_matches_reference_model() {
     for nodes in 1..=3 {
         let mut decided = 0;
         Exploration::start(nodes).explore(&mut decided);
@@ -321,16 +324,16 @@ fn every_order_of_responses_leads_to_the_specified_result() {
     }
 }
 
-/// An attempt, and the responses that it has received.
+/// An attempt and the responses it has received so far.
 #[derive(Clone)]
 struct Exploration {
     fenced: Attempt,
-    /// The same attempt without a fence. It shows when a majority has granted the lock.
+    /// An unfenced copy of the attempt, used to tell when a quorum has granted the lock.
     unfenced: Attempt,
     votes: Vec<Option<NodeResponse>>,
     raises: Vec<Option<NodeResponse>>,
     asked_to_raise: NodeSet,
-    /// The highest counter of the first majority.
+    /// The highest counter in the first quorum.
     fence: Option<u64>,
 }
 
@@ -346,7 +349,7 @@ impl Exploration {
         }
     }
 
-    /// Tries every response that is possible now, and everything that can follow.
+    /// Recursively explores every possible next response.
     fn explore(&self, decided: &mut usize) {
         let mut timed_out = self.fenced.clone();
         let failed = apply(&mut timed_out, Timeout, at(1));
@@ -389,7 +392,7 @@ impl Exploration {
                     .filter_map(|vote| granted_counter(*vote))
                     .max();
                 self.fence.get_or_insert(highest.unwrap_or_default());
-                self.check(state, decided);
+                self.assert_state(state, decided);
             }
             AttemptProgress::Undecided => {
                 assert_eq!(state, Undecided);
@@ -405,11 +408,12 @@ impl Exploration {
     fn raised(mut self, node: usize, response: NodeResponse, decided: &mut usize) {
         self.raises[node] = Some(response);
         let state = apply(&mut self.fenced, Raised(node, response), at(1));
-        self.check(state, decided);
+        self.assert_state(state, decided);
     }
 
-    /// Checks the state after a majority has granted the lock.
-    fn check(mut self, state: State, decided: &mut usize) {
+    /// Asserts that `state` is correct once a quorum has granted the lock, and keeps exploring if
+    /// it's undecided.
+    fn assert_state(mut self, state: State, decided: &mut usize) {
         let fence = self.fence.unwrap();
         let majority = self.votes.len() / 2 + 1;
         let all = 0..self.votes.len();
@@ -444,7 +448,7 @@ impl Exploration {
     }
 }
 
-/// The counter in the response of a node that did what was requested.
+/// Returns the fence counter if the response is a grant.
 fn granted_counter(response: Option<NodeResponse>) -> Option<u64> {
     match response? {
         NodeResponse::Vote(Vote::Granted { counter }) => counter.map(Fence::get),

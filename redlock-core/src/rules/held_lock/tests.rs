@@ -1,10 +1,13 @@
+//! Verifies how a held lock handles expiry, release, resets and late votes, using scripted node
+//! responses.
+
 use super::*;
 use crate::rules::fixtures::{
     FAILED, GRANTED, HELD_BY_ANOTHER, MS, NOT_HELD, NOT_SENT, VALIDITY, at, held_lock, nodes,
 };
 
 #[test]
-fn a_lock_expires_without_any_message() {
+fn lock_expires_without_any_message() {
     let lock = held_lock();
     assert!(lock.is_valid(at(VALIDITY - 1)));
     assert!(!lock.is_valid(at(VALIDITY)));
@@ -13,7 +16,7 @@ fn a_lock_expires_without_any_message() {
 }
 
 #[test]
-fn a_released_lock_is_invalid_and_lists_its_nodes_once() {
+fn released_lock_is_invalid_and_lists_its_nodes_once() {
     let mut lock = held_lock();
     assert_eq!(lock.finish(), Some(nodes([0, 1])));
     assert!(!lock.is_valid(at(1)));
@@ -22,7 +25,7 @@ fn a_released_lock_is_invalid_and_lists_its_nodes_once() {
 }
 
 #[test]
-fn a_late_grant_counts_as_a_vote_while_the_lock_is_held() {
+fn late_grant_counts_as_a_vote_while_the_lock_is_held() {
     let mut lock = held_lock();
     assert_eq!(lock.on_late_response(2, GRANTED), LateResponse::Keep);
     assert_eq!(lock.confirmed(), nodes([0, 1, 2]));
@@ -30,7 +33,7 @@ fn a_late_grant_counts_as_a_vote_while_the_lock_is_held() {
 }
 
 #[test]
-fn a_late_grant_is_released_after_the_lock_has_ended() {
+fn late_grant_after_release_is_cleaned_up() {
     for (response, expected) in [
         (GRANTED, LateResponse::Release),
         (FAILED, LateResponse::Release),
@@ -44,7 +47,7 @@ fn a_late_grant_is_released_after_the_lock_has_ended() {
 }
 
 #[test]
-fn a_node_with_a_late_failure_is_released_unless_it_certainly_has_no_key() {
+fn late_responding_node_is_released_if_it_may_have_key() {
     for (response, released) in [
         (FAILED, nodes([0, 1, 2])),
         (NOT_SENT, nodes([0, 1])),
@@ -67,7 +70,7 @@ fn node_that_had_the_key_is_released_regardless_of_its_response() {
 }
 
 #[test]
-fn a_loss_is_reported_once_and_shortly_before_the_lock_expires() {
+fn loss_is_reported_once_shortly_before_expiry() {
     let mut lock = held_lock();
     assert_eq!(lock.expire(at(VALIDITY - 3), 2 * MS), None);
     assert_eq!(lock.end(), None);
@@ -82,7 +85,7 @@ fn a_loss_is_reported_once_and_shortly_before_the_lock_expires() {
 }
 
 #[test]
-fn a_released_or_detached_lock_cannot_be_lost() {
+fn released_or_detached_lock_cannot_be_lost() {
     let mut released = held_lock();
     released.finish();
     let mut detached = held_lock();
@@ -94,7 +97,7 @@ fn a_released_or_detached_lock_cannot_be_lost() {
 }
 
 #[test]
-fn a_force_released_lock_is_lost_when_no_majority_is_left() {
+fn reset_invalidates_lock_only_on_quorum_loss() {
     for bits in 0_u8..8 {
         let removed: NodeSet = (0..3).filter(|node| bits & (1 << node) != 0).collect();
         let mut lock = held_lock();
@@ -102,7 +105,7 @@ fn a_force_released_lock_is_lost_when_no_majority_is_left() {
         assert_eq!(loss.is_some(), removed.len() >= 2, "{removed:?}");
         assert_eq!(lock.is_valid(at(1)), loss.is_none(), "{removed:?}");
         if loss.is_some() {
-            // Node 2 is released when it has responded.
+            // Node 2 isn't released until it responds.
             let expected = Loss {
                 reason: LossReason::QuorumLost,
                 release: nodes([0, 1]),
@@ -116,7 +119,7 @@ fn a_force_released_lock_is_lost_when_no_majority_is_left() {
 }
 
 #[test]
-fn a_node_without_the_key_does_not_count_after_a_force_release() {
+fn node_without_key_does_not_count_toward_quorum_after_reset() {
     let mut lock = held_lock();
     assert_eq!(
         lock.on_late_response(2, HELD_BY_ANOTHER),
@@ -135,7 +138,7 @@ fn a_node_without_the_key_does_not_count_after_a_force_release() {
 }
 
 #[test]
-fn a_released_lock_cannot_be_lost_by_a_force_release() {
+fn reset_does_not_mark_released_lock_as_lost() {
     let mut lock = held_lock();
     lock.on_late_response(2, NOT_HELD);
     lock.finish();
@@ -144,7 +147,7 @@ fn a_released_lock_cannot_be_lost_by_a_force_release() {
 }
 
 #[test]
-fn a_loss_reason_is_a_clause_about_the_lock() {
+fn loss_reason_display() {
     for (reason, text) in [
         (LossReason::Expired, "it expired before it was extended"),
         (

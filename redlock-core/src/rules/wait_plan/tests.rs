@@ -1,3 +1,5 @@
+//! Verifies when a waiter schedules its next attempt, using scripted responses and notifications.
+
 use super::*;
 use crate::rules::fixtures::{FAILED, GRANTED, HELD_BY_ANOTHER, MS, at, responses};
 
@@ -7,12 +9,12 @@ const B: Fingerprint = Fingerprint::new(3);
 /// A holder that does not notify waiters.
 const OTHER_LIBRARY: Fingerprint = Fingerprint::new(2);
 
-/// The response from a node that has a key of this holder.
+/// Returns the response from a node where `holder` has the key.
 fn held_by(holder: Fingerprint, remaining: u32) -> NodeResponse {
     NodeResponse::Vote(Vote::held_by(holder, Some(MS * remaining)))
 }
 
-/// A subscribed waiter without jitter.
+/// Returns the context for a subscribed waiter with no jitter.
 fn context() -> WaitContext {
     WaitContext {
         now: at(0),
@@ -42,7 +44,7 @@ fn reserved_for(number: u64) -> Notification {
 }
 
 #[test]
-fn the_responses_show_what_blocked_an_attempt() {
+fn responses_identify_what_blocked_attempt() {
     const PENDING: NodeResponse = NodeResponse::Pending;
     let a = held_by(A, 9);
     let b = held_by(B, 9);
@@ -67,7 +69,7 @@ fn the_responses_show_what_blocked_an_attempt() {
 }
 
 #[test]
-fn a_missing_response_can_reveal_the_holder() {
+fn pending_response_can_reveal_holder() {
     const PENDING: NodeResponse = NodeResponse::Pending;
     let a = held_by(A, 900);
     let b = held_by(B, 900);
@@ -91,18 +93,18 @@ fn a_missing_response_can_reveal_the_holder() {
 }
 
 #[test]
-fn a_subscribed_waiter_sleeps_until_a_majority_could_be_free() {
+fn subscribed_waiter_sleeps_until_quorum_could_be_free() {
     let held = [held_by(A, 3000), held_by(A, 1000), held_by(A, 2000)];
     assert_eq!(plan(&held, context()).due(), at(2001));
     assert_eq!(
         plan(&[held_by(A, 60_000)], context()).due(),
         at(5000),
-        "the regular check"
+        "the periodic check should cap the wait"
     );
 }
 
 #[test]
-fn an_attempt_during_a_throttle_interval_is_followed_by_another() {
+fn attempt_during_throttle_interval_schedules_follow_up() {
     for (attempted_at, due) in [(1099, 1200), (1100, 4101)] {
         let context = WaitContext {
             now: at(1100),
@@ -115,7 +117,7 @@ fn an_attempt_during_a_throttle_interval_is_followed_by_another() {
 }
 
 #[test]
-fn a_waiter_polls_if_it_would_not_be_notified() {
+fn waiter_polls_without_notifications() {
     assert_eq!(
         plan(&[held_by(OTHER_LIBRARY, 3000)], context()).due(),
         at(400)
@@ -130,12 +132,16 @@ fn a_waiter_polls_if_it_would_not_be_notified() {
 }
 
 #[test]
-fn a_waiter_tries_when_its_own_ticket_a_later_one_or_none_is_called() {
+fn waiter_retries_when_notified_for_own_later_or_no_ticket() {
     for notification in [reserved_for(5), reserved_for(6), Notification::default()] {
         let mut plan = plan(&[held_by(A, 3000); 3], context());
         plan.on_notification(0, notification, at(10));
         plan.on_notification(0, notification, at(10));
-        assert_eq!(plan.due(), at(11), "the other nodes get a round trip");
+        assert_eq!(
+            plan.due(),
+            at(11),
+            "should wait one round trip for other nodes"
+        );
         plan.on_notification(2, notification, at(10));
         assert_eq!(plan.due(), at(10));
         plan.on_notification(1, reserved_for(4), at(10));
@@ -148,14 +154,14 @@ fn a_waiter_tries_when_its_own_ticket_a_later_one_or_none_is_called() {
 }
 
 #[test]
-fn nodes_that_were_free_count_towards_the_majority() {
+fn free_nodes_count_toward_quorum() {
     let mut plan = plan(&[held_by(A, 3000), held_by(A, 3000), GRANTED], context());
     plan.on_notification(0, reserved_for(5), at(10));
     assert_eq!(plan.due(), at(10));
 }
 
 #[test]
-fn the_turn_of_an_earlier_ticket_postpones_the_attempt_but_not_the_regular_check() {
+fn earlier_ticket_postpones_attempt_but_not_periodic_check() {
     for ticket in [Some(ticket(5)), None] {
         let mut plan = plan(
             &[held_by(A, 30)],
@@ -172,7 +178,7 @@ fn the_turn_of_an_earlier_ticket_postpones_the_attempt_but_not_the_regular_check
 }
 
 #[test]
-fn waiters_try_at_random_times_unless_the_lock_is_reserved() {
+fn wakeup_is_jittered_unless_lock_is_reserved() {
     for (notification, due) in [(reserved_for(5), at(10)), (Notification::default(), at(11))] {
         let mut plan = plan(
             &[held_by(A, 3000)],
@@ -187,7 +193,7 @@ fn waiters_try_at_random_times_unless_the_lock_is_reserved() {
 }
 
 #[test]
-fn a_waiter_tries_again_when_it_may_have_missed_a_notification() {
+fn waiter_retries_immediately_after_resubscribe() {
     let mut plan = plan(&[held_by(A, 3000)], context());
     plan.on_resubscribe(at(10));
     assert_eq!(plan.due(), at(10));

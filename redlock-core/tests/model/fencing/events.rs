@@ -1,4 +1,4 @@
-//! The events that are possible in a world with fencing tokens, and their effects.
+//! The fencing model's transitions: which events are enabled in each state, and what they do.
 
 use std::{mem, time::Duration};
 
@@ -9,34 +9,35 @@ use stateright::{Model, Property};
 use crate::{
     fencing::{
         state::{
-            Answer, Client, FencedLock, Key, Node, Operation, Reply, Request, RunningAttempt, State,
+            Client, FencedLock, Key, Node, Operation, Reply, Request, Response, RunningAttempt,
+            State,
         },
         world::{self, Requests, World},
     },
     state::token,
 };
 
-/// Time makes no difference here, so everything happens at the same moment.
+/// This model has no clock, so every event happens at the same instant.
 const NOW: Moment = Moment::ORIGIN;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     /// A client starts an attempt.
     Start(usize),
-    /// The node timeout of an attempt expires.
+    /// An attempt's node timeout elapses.
     TimeOut(usize),
     /// A node receives a request.
     Deliver(Request),
-    /// A reserved node receives an acquire request, and lets it claim the reservation.
+    /// An acquire request reaches a reserved node and claims the reservation.
     Claim(Request),
-    /// A client receives an answer.
-    Answer(Reply),
-    /// A key or a reservation disappears from a node: it expires, or is released or deleted.
+    /// A client receives a response.
+    Receive(Reply),
+    /// A node's key or reservation expires, is released or is deleted.
     RemoveKey(usize),
     /// A release replaces the key on a node with a reservation.
     Reserve(usize),
-    /// A free node receives the request of a holder to restore its key. This can happen at any time
-    /// after the grant, whatever the extensions have returned.
+    /// A holder restores its key on a free node. This can happen any time after the grant,
+    /// regardless of how its extensions turned out.
     Restore { client: usize, node: usize },
     /// A node loses its counter.
     LoseCounter(usize),
@@ -73,11 +74,10 @@ impl Model for World {
 
     fn actions(&self, state: &State, events: &mut Vec<Event>) {
         for (i, client) in state.clients.iter().enumerate() {
-            // A client's last attempt need not time out, because that would not affect other
-            // clients.
+            // Skip the timeout on a client's last attempt, since it can't affect other clients.
             let has_attempts_left = client.attempts < self.attempts[i];
-            // The first client always starts first. If both have the same number of attempts, the
-            // other order differs only in the names of the clients.
+            // Client 0 always starts first. When both clients have the same number of attempts, the
+            // opposite order is symmetric.
             let may_start = i == 0 || state.clients[0].attempts > 0;
             match &client.running {
                 None if has_attempts_left && may_start => events.push(Event::Start(i)),
@@ -91,7 +91,7 @@ impl Model for World {
                 && state.nodes[usize::from(request.node)].key == Key::Reserved
         });
         events.extend(claims.copied().map(Event::Claim));
-        events.extend(state.replies.iter().copied().map(Event::Answer));
+        events.extend(state.replies.iter().copied().map(Event::Receive));
         for (i, node) in state.nodes.iter().enumerate() {
             if node.key != Key::Free {
                 events.push(Event::RemoveKey(i));
@@ -122,7 +122,7 @@ impl Model for World {
             }
             Event::Deliver(request) => self.deliver(&mut state, request),
             Event::Claim(request) => self.claim(&mut state, request),
-            Event::Answer(reply) => state.answered(reply),
+            Event::Receive(reply) => state.on_response(reply),
             Event::RemoveKey(node) => state.nodes[node].key = Key::Free,
             Event::Reserve(node) => state.nodes[node].key = Key::Reserved,
             Event::Restore { client, node } => {
@@ -142,7 +142,7 @@ impl Model for World {
         let is_explored = state
             .nodes
             .iter()
-            .all(|node| node.counter <= self.highest_counter);
+            .all(|node| node.counter <= self.max_counter);
         (is_explored && state != *last).then_some(state)
     }
 
@@ -178,11 +178,11 @@ impl World {
 
     fn deliver(&self, state: &mut State, request: Request) {
         let node = &mut state.nodes[usize::from(request.node)];
-        let answer = match request.operation {
+        let response = match request.operation {
             Operation::Acquire(hint) => node.acquire(request.token, hint),
             Operation::Raise(fence) => node.raise(request.token, fence, self.defect),
         };
-        self.reply(state, Reply { request, answer });
+        self.reply(state, Reply { request, response });
     }
 
     fn claim(&self, state: &mut State, request: Request) {
@@ -194,13 +194,13 @@ impl World {
         else {
             return;
         };
-        let answer = state.nodes[usize::from(node)].claim(token, hint, self.defect);
+        let response = state.nodes[usize::from(node)].claim(token, hint, self.defect);
         if state.awaits(&request)
             && let Some(running) = &mut state.clients[usize::from(token.client)].running
         {
             running.has_claimed = true;
         }
-        self.reply(state, Reply { request, answer });
+        self.reply(state, Reply { request, response });
     }
 
     /// Completes a request that a node has executed.
@@ -213,34 +213,34 @@ impl World {
         }
     }
 
-    /// Whether an answer can help the client acquire the lock. Worlds with repeated requests
-    /// discard all other answers, which removes most states. This is safe, because a client can
-    /// take the same steps without those answers.
+    /// Returns whether a reply can help the client acquire the lock. Worlds with duplicate requests
+    /// discard all other replies, which eliminates most states. This is sound because the client
+    /// can take the same steps without them.
     fn can_help(&self, reply: Reply) -> bool {
-        match (reply.request.operation, reply.answer) {
-            (Operation::Acquire(_), Answer::Granted(_)) => true,
-            (Operation::Raise(fence), Answer::Granted(counter)) => counter == fence,
+        match (reply.request.operation, reply.response) {
+            (Operation::Acquire(_), Response::Granted(_)) => true,
+            (Operation::Raise(fence), Response::Granted(counter)) => counter == fence,
             _ => false,
         }
     }
 }
 
 impl State {
-    fn answered(&mut self, Reply { request, answer }: Reply) {
+    fn on_response(&mut self, Reply { request, response }: Reply) {
         let i = usize::from(request.token.client);
         let node = usize::from(request.node);
         let Some(running) = &mut self.clients[i].running else {
             return;
         };
-        let response = NodeResponse::from(answer);
+        let vote = NodeResponse::from(response);
         let progress = match request.operation {
-            Operation::Acquire(_) => running.attempt.on_response(node, response, NOW),
+            Operation::Acquire(_) => running.attempt.on_response(node, vote, NOW),
             Operation::Raise(fence) => {
                 running.pending.remove(node);
-                if answer == Answer::Granted(fence) {
+                if response == Response::Granted(fence) {
                     running.confirmed.insert(node);
                 }
-                running.attempt.on_raise_response(node, response, NOW)
+                running.attempt.on_raise_response(node, vote, NOW)
             }
         };
         self.progress(i, progress);
@@ -251,15 +251,15 @@ impl State {
         match progress {
             AttemptProgress::Undecided => {}
             AttemptProgress::RaiseFence(nodes, fence) => {
-                let running = client.running.as_mut().expect("a running attempt");
+                let running = client.running.as_mut().expect("attempt should be running");
                 running.raised_to = Some(fence);
                 running.asked = running.asked.union(nodes);
                 running.pending = running.pending.union(nodes);
-                self.send(i, nodes, Operation::Raise(small(fence)));
+                self.send(i, nodes, Operation::Raise(to_counter(fence)));
             }
             AttemptProgress::Granted(lock) => {
-                let running = client.running.take().expect("a running attempt");
-                let fence = small(lock.fence().expect("a lock with a fence"));
+                let running = client.running.take().expect("attempt should be running");
+                let fence = to_counter(lock.fence().expect("lock should be fenced"));
                 client.hint = client.hint.max(fence);
                 client.locks.push(FencedLock {
                     fence,
@@ -269,11 +269,11 @@ impl State {
                 });
             }
             AttemptProgress::Failed(_) => {
-                let running = client.running.take().expect("a running attempt");
+                let running = client.running.take().expect("attempt should be running");
                 let responses = running.attempt.responses().iter();
                 let highest = responses.filter_map(|response| response.fence()).max();
                 let highest = highest.unwrap_or_default();
-                client.hint = client.hint.max(small(highest));
+                client.hint = client.hint.max(to_counter(highest));
             }
         }
     }
@@ -288,7 +288,7 @@ impl State {
         self.requests.extend(nodes.iter().map(request));
     }
 
-    /// Removes answers that no client waits for.
+    /// Drops replies that no client is waiting for.
     fn simplify(&mut self) {
         let mut replies = mem::take(&mut self.replies);
         replies.retain(|reply| self.awaits(&reply.request));
@@ -299,6 +299,6 @@ impl State {
     }
 }
 
-fn small(fence: Fence) -> u8 {
-    u8::try_from(fence.get()).expect("a small counter")
+fn to_counter(fence: Fence) -> u8 {
+    u8::try_from(fence.get()).expect("fence should fit in a u8")
 }

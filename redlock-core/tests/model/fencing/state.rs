@@ -1,4 +1,4 @@
-//! The state of a world with fencing tokens between two events.
+//! The fencing model's state.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -11,9 +11,9 @@ use crate::{fencing::world::Defect, state::Token};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct State {
     pub(crate) nodes: Vec<Node>,
-    /// The requests that a node may still receive, sorted.
+    /// In-flight requests, sorted.
     pub(crate) requests: Vec<Request>,
-    /// The answers that a client waits for, sorted.
+    /// In-flight replies that a client is waiting for, sorted.
     pub(crate) replies: Vec<Reply>,
     pub(crate) clients: [Client; 2],
     /// How many counters can still be lost.
@@ -23,39 +23,39 @@ pub(crate) struct State {
     pub(crate) counter_has_decreased: bool,
 }
 
-/// A node that supports fencing and keeps the contract of [`LockNode`](redlock_core::LockNode).
+/// A node that follows the [`LockNode`](redlock_core::LockNode) contract, including fencing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Node {
     pub(crate) key: Key,
     pub(crate) counter: u8,
 }
 
-/// The key on a node. A token or a reservation can disappear at any moment.
+/// A node's key. Held and reserved keys can vanish at any point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Key {
     Free,
     Held(Token),
-    /// Reserved for a waiter. The reservation can be passed on at any time, so the model does not
-    /// store the waiter.
+    /// Reserved for a waiter. The model doesn't track which one, since a reservation can change
+    /// hands at any time.
     Reserved,
 }
 
 impl Node {
-    /// Sets the key and increases the counter, unless the key is held or reserved.
-    pub(crate) fn acquire(&mut self, token: Token, hint: u8) -> Answer {
+    /// Sets the key and increments the counter, unless the key is held or reserved.
+    pub(crate) fn acquire(&mut self, token: Token, hint: u8) -> Response {
         match self.key {
             Key::Free => {
                 self.key = Key::Held(token);
                 self.counter = self.counter.max(hint) + 1;
-                Answer::Granted(self.counter)
+                Response::Granted(self.counter)
             }
-            Key::Held(holder) if holder == token => Answer::Granted(self.counter),
-            Key::Held(_) | Key::Reserved => Answer::HeldByAnother(self.counter),
+            Key::Held(holder) if holder == token => Response::Granted(self.counter),
+            Key::Held(_) | Key::Reserved => Response::HeldByAnother(self.counter),
         }
     }
 
     /// Acquires a reserved key as if it were free.
-    pub(crate) fn claim(&mut self, token: Token, hint: u8, defect: Option<Defect>) -> Answer {
+    pub(crate) fn claim(&mut self, token: Token, hint: u8, defect: Option<Defect>) -> Response {
         let keeps_counter = defect == Some(Defect::ClaimKeepsFenceCounter);
         self.key = if keeps_counter {
             Key::Held(token)
@@ -65,16 +65,16 @@ impl Node {
         self.acquire(token, hint)
     }
 
-    /// Raises the counter, if the key has this token.
-    pub(crate) fn raise(&mut self, token: Token, fence: u8, defect: Option<Defect>) -> Answer {
+    /// Raises the counter if `token` holds the key.
+    pub(crate) fn raise(&mut self, token: Token, fence: u8, defect: Option<Defect>) -> Response {
         match self.key {
             Key::Held(holder) if holder == token => {}
             _ if defect == Some(Defect::FenceRaisedForNonHolder) => {}
-            Key::Held(_) | Key::Reserved => return Answer::HeldByAnother(self.counter),
-            Key::Free => return Answer::NotHeld,
+            Key::Held(_) | Key::Reserved => return Response::HeldByAnother(self.counter),
+            Key::Free => return Response::NotHeld,
         }
         self.counter = self.counter.max(fence);
-        Answer::Granted(self.counter)
+        Response::Granted(self.counter)
     }
 }
 
@@ -87,41 +87,41 @@ pub(crate) struct Request {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Operation {
-    /// Acquires the lock. The counter becomes larger than this value.
+    /// Acquires the lock and advances the counter past this value.
     Acquire(u8),
     /// Raises the counter to at least this value.
     Raise(u8),
 }
 
-/// The answer to a request. If there are several, the client uses the first one that arrives.
+/// A response paired with its request. If a request has several, the first to arrive wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Reply {
     pub(crate) request: Request,
-    pub(crate) answer: Answer,
+    pub(crate) response: Response,
 }
 
-/// An answer, with the node's counter.
+/// A node's vote, including its fence counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     Granted(u8),
     HeldByAnother(u8),
     NotHeld,
 }
 
-impl From<Answer> for NodeResponse {
-    fn from(answer: Answer) -> Self {
+impl From<Response> for NodeResponse {
+    fn from(response: Response) -> Self {
         let fence = |counter| Fence::new(u64::from(counter));
-        Self::Vote(match answer {
-            Answer::Granted(counter) => Vote::granted().with_fence(fence(counter)),
-            Answer::HeldByAnother(counter) => {
+        Self::Vote(match response {
+            Response::Granted(counter) => Vote::granted().with_fence(fence(counter)),
+            Response::HeldByAnother(counter) => {
                 Vote::held_by_another(None).with_fence(fence(counter))
             }
-            Answer::NotHeld => Vote::not_held(),
+            Response::NotHeld => Vote::not_held(),
         })
     }
 }
 
-/// A client that applies the protocol rules as `Redlock` does.
+/// A client that drives the protocol rules the same way `Redlock` does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Client {
     /// The number of attempts so far.
@@ -135,12 +135,12 @@ pub(crate) struct Client {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RunningAttempt {
     pub(crate) attempt: Attempt,
-    /// The highest fence of all locks before this attempt.
+    /// The highest fence issued before this attempt started.
     pub(crate) highest_before: u8,
-    /// The fence to which the client asked nodes to raise their counters.
+    /// The value that the nodes were asked to raise their counters to.
     pub(crate) raised_to: Option<Fence>,
-    /// The nodes that were asked to raise their counters. The next two fields hold the nodes that
-    /// have yet to answer, and the nodes that confirmed the fence.
+    /// The nodes that were asked to raise their counters. Those in `pending` haven't responded yet,
+    /// and those in `confirmed` have confirmed the fence.
     pub(crate) asked: NodeSet,
     pub(crate) pending: NodeSet,
     pub(crate) confirmed: NodeSet,
@@ -152,7 +152,7 @@ pub(crate) struct RunningAttempt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct FencedLock {
     pub(crate) fence: u8,
-    /// The highest fence of all locks before the attempt started.
+    /// The highest fence issued before the attempt started.
     pub(crate) highest_before: u8,
     /// Whether nodes had to raise their counters.
     pub(crate) needed_raise: bool,
@@ -161,12 +161,12 @@ pub(crate) struct FencedLock {
 }
 
 impl State {
-    /// All locks that were ever acquired.
+    /// Returns every lock acquired so far.
     pub(crate) fn locks(&self) -> impl Iterator<Item = &FencedLock> {
         self.clients.iter().flat_map(|client| &client.locks)
     }
 
-    /// Whether a client waits for the answer to this request.
+    /// Returns whether a client is waiting for this request's response.
     pub(crate) fn awaits(&self, request: &Request) -> bool {
         let client = &self.clients[usize::from(request.token.client)];
         let node = usize::from(request.node);
@@ -180,7 +180,7 @@ impl State {
     }
 
     /// Hashes the parts of a node's state that can affect later events.
-    fn hash_of_node(&self, node: usize) -> u64 {
+    fn node_hash(&self, node: usize) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.nodes[node].hash(&mut hasher);
         for request in self
@@ -190,9 +190,9 @@ impl State {
         {
             (0_u8, request.token, request.operation).hash(&mut hasher);
         }
-        for Reply { request, answer } in &self.replies {
+        for Reply { request, response } in &self.replies {
             if usize::from(request.node) == node {
-                (1_u8, request.token, request.operation, answer).hash(&mut hasher);
+                (1_u8, request.token, request.operation, response).hash(&mut hasher);
             }
         }
         for running in self
@@ -209,9 +209,9 @@ impl State {
     }
 }
 
-/// States have the same hash if they differ only in the order of the nodes. The model checker
-/// explores only one of them. [`check_symmetry`](crate::explore::check_symmetry) checks that this
-/// misses nothing.
+/// Symmetry reduction: states that differ only in node order hash equally, so the model checker
+/// explores just one of them. [`assert_symmetry`](crate::explore::assert_symmetry) verifies that
+/// this is sound.
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         (
@@ -234,7 +234,7 @@ impl Hash for State {
                 .hash(hasher);
         }
         let mut nodes: Vec<u64> = (0..self.nodes.len())
-            .map(|node| self.hash_of_node(node))
+            .map(|node| self.node_hash(node))
             .collect();
         nodes.sort_unstable();
         nodes.hash(hasher);

@@ -1,56 +1,56 @@
-//! The settings of a world with fencing tokens, and its properties.
+//! The fencing model's parameters and properties.
 
 use stateright::Property;
 
 use crate::{
-    explore::Explored,
+    explore::Explorable,
     fencing::state::{FencedLock, State},
 };
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct World {
     pub(crate) name: &'static str,
-    /// The fence counter of each node at the start.
+    /// Each node's initial fence counter.
     pub(crate) counters: &'static [u8],
     /// States with a higher counter are not explored.
-    pub(crate) highest_counter: u8,
-    /// The number of attempts of each client.
+    pub(crate) max_counter: u8,
+    /// How many attempts each client makes.
     pub(crate) attempts: [u8; 2],
     pub(crate) requests: Requests,
     /// Whether a release can leave a reservation for a waiter.
     pub(crate) reserves_keys: bool,
-    /// How often a node can lose its counter.
+    /// How many times a counter can be lost.
     pub(crate) lost_counters: u8,
-    /// How often a holder can restore its key on a node.
+    /// How many times a key can be restored.
     pub(crate) restores: u8,
     pub(crate) defect: Option<Defect>,
 }
 
-/// A deliberate bug of the nodes. The model checker must find its damage.
+/// An injected node bug that the model checker must catch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Defect {
     /// A node raises its fence counter for a client that does not hold the lock.
     FenceRaisedForNonHolder,
-    /// A node loses its fence counter, once.
+    /// One node loses its fence counter.
     FenceCounterLost,
-    /// A claim of a reservation does not raise the fence counter, as if the token had the lock
-    /// already.
+    /// Claiming a reservation doesn't increment the fence counter, as if the token already held the
+    /// lock.
     ClaimKeepsFenceCounter,
 }
 
-/// How often a node executes a request.
+/// How many times a node executes a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requests {
     /// At most once.
     Once,
     /// Any number of times, even long after the attempt.
-    Repeated,
+    Duplicated,
 }
 
 pub(crate) const THREE_NODES: World = World {
     name: "counters 0, 0, 0",
     counters: &[0, 0, 0],
-    highest_counter: u8::MAX,
+    max_counter: u8::MAX,
     attempts: [1, 1],
     requests: Requests::Once,
     reserves_keys: false,
@@ -72,10 +72,10 @@ impl World {
         Self { attempts, ..self }
     }
 
-    pub(crate) const fn with_repeated_requests(self, highest_counter: u8) -> Self {
+    pub(crate) const fn with_duplicate_requests(self, max_counter: u8) -> Self {
         Self {
-            requests: Requests::Repeated,
-            highest_counter,
+            requests: Requests::Duplicated,
+            max_counter,
             ..self
         }
     }
@@ -101,7 +101,7 @@ impl World {
     }
 }
 
-impl Explored for World {
+impl Explorable for World {
     const REQUIRED: &'static [&'static str] = REQUIRED;
 
     fn name(&self) -> &'static str {
@@ -110,20 +110,19 @@ impl Explored for World {
 }
 
 pub(crate) const UNIQUE: &str = "no two locks have the same fence";
-pub(crate) const INCREASING: &str =
-    "a lock has a larger fence than all locks that were held before its attempt";
-pub(crate) const COUNTERS_GROW: &str = "a counter never decreases";
+pub(crate) const INCREASING: &str = "a lock's fence exceeds every fence issued before its attempt";
+pub(crate) const COUNTERS_MONOTONIC: &str = "a counter never decreases";
 
 /// Invariants that must hold in every state.
-pub(crate) const REQUIRED: &[&str] = &[UNIQUE, INCREASING, COUNTERS_GROW];
+pub(crate) const REQUIRED: &[&str] = &[UNIQUE, INCREASING, COUNTERS_MONOTONIC];
 
 // Situations that must be reachable.
-pub(crate) const HELD: &str = "a client holds a lock with a fence";
-pub(crate) const HELD_IN_TURN: &str = "a client holds a lock after another";
+pub(crate) const HELD: &str = "a client holds a fenced lock";
+pub(crate) const HELD_IN_SEQUENCE: &str = "two locks are acquired in sequence";
 pub(crate) const AFTER_RAISE: &str = "a fence is confirmed after nodes have raised their counters";
 pub(crate) const CONCURRENT: &str = "two concurrent attempts both succeed";
-pub(crate) const CLAIMED: &str = "a client claims a reservation and holds a lock after another";
-pub(crate) const RESTORED: &str = "a client holds a lock after another, and a key was restored";
+pub(crate) const CLAIMED: &str = "a later holder claims a reservation";
+pub(crate) const RESTORED: &str = "two locks are acquired in sequence, and a key is restored";
 
 pub(crate) fn properties() -> Vec<Property<World>> {
     vec![
@@ -139,11 +138,11 @@ pub(crate) fn properties() -> Vec<Property<World>> {
         Property::always(INCREASING, |_, state: &State| {
             state.locks().all(|lock| lock.fence > lock.highest_before)
         }),
-        Property::always(COUNTERS_GROW, |_, state: &State| {
+        Property::always(COUNTERS_MONOTONIC, |_, state: &State| {
             !state.counter_has_decreased
         }),
         Property::sometimes(HELD, |_, state: &State| state.locks().next().is_some()),
-        Property::sometimes(HELD_IN_TURN, |_, state: &State| {
+        Property::sometimes(HELD_IN_SEQUENCE, |_, state: &State| {
             state.locks().any(|lock| lock.highest_before > 0)
         }),
         Property::sometimes(AFTER_RAISE, |_, state: &State| {

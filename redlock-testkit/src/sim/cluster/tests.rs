@@ -1,3 +1,6 @@
+//! Verifies how the simulated network delays, drops, duplicates and reorders requests to an in-
+//! memory node.
+
 use std::time::Duration;
 
 use redlock_core::{Delivery, FailureKind, LockNode, NodeError, Resource, Token, Ttl, Vote};
@@ -33,7 +36,7 @@ fn token(name: &str) -> Token {
 }
 
 impl LinkTest {
-    /// `None` if there is no response within a second.
+    /// Sends an acquire request, returning `None` if there's no response within a second.
     fn acquire(&self, name: &str) -> Option<Result<Vote, NodeError>> {
         let token = token(name);
         let ttl = Ttl::new(10_000 * MS).unwrap();
@@ -55,7 +58,7 @@ impl LinkTest {
 }
 
 #[test]
-fn requests_and_replies_have_a_latency() {
+fn latency_applies_to_requests_and_replies() {
     let fixture = fixture(Network {
         min_latency: 2 * MS,
         max_latency: 3 * MS,
@@ -99,7 +102,7 @@ fn dropped_request_is_not_executed_and_dropped_reply_leaves_a_key() {
 }
 
 #[test]
-fn a_request_arrives_although_its_call_was_dropped() {
+fn cancelled_call_still_delivers_request() {
     let fixture = fixture(Network::default());
     let a = token("a");
     let ttl = Ttl::new(10_000 * MS).unwrap();
@@ -111,7 +114,7 @@ fn a_request_arrives_although_its_call_was_dropped() {
 }
 
 #[test]
-fn a_call_can_fail_before_its_request_arrives() {
+fn call_can_fail_before_its_request_arrives() {
     let fixture = fixture(Network {
         close_early: 1.0,
         min_latency: 5 * MS,
@@ -124,7 +127,7 @@ fn a_call_can_fail_before_its_request_arrives() {
     assert_eq!(fixture.tokens(), [token("a")]);
 }
 
-/// Whether a release overtakes an earlier acquire at least once in many attempts.
+/// Returns whether a release ever overtakes the preceding acquire over many attempts.
 fn overtakes(connections: usize) -> bool {
     (0..100).any(|_| {
         let fixture = fixture(Network {
@@ -150,13 +153,13 @@ fn overtakes(connections: usize) -> bool {
 }
 
 #[test]
-fn messages_keep_their_order_on_one_connection_only() {
+fn messages_are_reordered_only_across_connections() {
     assert!(!overtakes(1));
     assert!(overtakes(2));
 }
 
 #[test]
-fn a_duplicate_is_executed_again() {
+fn duplicated_request_is_delivered_twice() {
     let fixture = fixture(Network {
         duplicate: 1.0,
         ..Network::default()
@@ -167,7 +170,7 @@ fn a_duplicate_is_executed_again() {
 }
 
 #[test]
-fn a_node_that_is_down_refuses_connections_or_closes_them() {
+fn crashed_node_refuses_or_closes_connections() {
     let fixture = fixture(Network::default());
     fixture.cluster.nodes()[0].crash();
     let mut found = [false, false];

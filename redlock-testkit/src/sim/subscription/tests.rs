@@ -1,3 +1,5 @@
+//! Verifies subscriptions and notification delivery over the simulated network.
+
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, stream::BoxStream};
@@ -42,8 +44,8 @@ impl SubscriptionTest {
         self.try_subscribe(&self.link).unwrap()
     }
 
-    /// Acquires and releases without the network. Returns the expected notification, which is
-    /// different for each token.
+    /// Acquires and releases the lock directly on the node, bypassing the network. Returns the
+    /// expected notification, which is unique to `token`.
     fn acquire_and_release(&self, token: &str) -> Notification {
         let token = Token::from_bytes(token.as_bytes()).unwrap();
         let ticket = Ticket::after(token.fingerprint().bits() >> 16, 0, MS);
@@ -61,7 +63,7 @@ impl SubscriptionTest {
         Notification::new(Some(ticket))
     }
 
-    /// The notifications that arrive within a second, and whether the stream ends.
+    /// Returns the notifications that arrive within a second and whether the stream has closed.
     fn read(&self, stream: &mut BoxStream<'static, Notification>) -> (Vec<Notification>, bool) {
         self.sim.advance(1_000 * MS);
         let mut notifications = Vec::new();
@@ -76,7 +78,7 @@ impl SubscriptionTest {
 }
 
 #[test]
-fn a_notification_takes_the_latency_of_the_network() {
+fn latency_applies_to_notifications() {
     let fixture = fixture(1);
     let slow = Network {
         min_latency: 5 * MS,
@@ -93,7 +95,7 @@ fn a_notification_takes_the_latency_of_the_network() {
 }
 
 #[test]
-fn requests_for_notifications_use_the_network() {
+fn subscribe_and_notify_go_through_network() {
     let fixture = fixture(2);
     let mut stream = fixture.subscribe();
     let token = Token::from_bytes(*b"t").unwrap();
@@ -124,7 +126,7 @@ fn requests_for_notifications_use_the_network() {
     assert_eq!(
         forbidden.kind(),
         FailureKind::Misconfigured,
-        "not a closed connection"
+        "should not be reported as a closed connection"
     );
     fixture.node().disable(Capability::Notifications);
     assert!(!fixture.link.info().supports(Capability::Notifications));
@@ -152,7 +154,7 @@ fn notifications_are_dropped_and_duplicated_as_configured() {
 }
 
 #[test]
-fn notifications_overtake_each_other_only_on_different_connections() {
+fn notifications_are_reordered_only_across_connections() {
     let overtakes = |connections| {
         (0..50).any(|seed| {
             let fixture = fixture(seed);
@@ -178,7 +180,7 @@ fn notifications_overtake_each_other_only_on_different_connections() {
 }
 
 #[test]
-fn all_streams_of_a_link_end_with_its_connection() {
+fn disconnect_closes_all_streams_on_link() {
     for by_network in [false, true] {
         let fixture = fixture(4);
         let other = fixture.cluster.links().remove(0);
@@ -192,7 +194,7 @@ fn all_streams_of_a_link_end_with_its_connection() {
             fixture.acquire_and_release("t");
             assert!(
                 fixture.read(&mut others).1,
-                "it was notified too, so its connection closed"
+                "the other link was also notified, so its connection should close"
             );
             fixture.cluster.network(Network::default());
         } else {
@@ -229,7 +231,7 @@ fn streams_end_when_the_node_crashes_or_notifications_are_forbidden() {
             end(fixture.node());
             assert!(
                 stream.next().now_or_never().is_none(),
-                "the message takes time"
+                "the disconnect should take time to arrive"
             );
             assert_eq!(fixture.read(&mut stream), (vec![], true));
         }
@@ -249,7 +251,7 @@ fn partitioned_link_drops_notifications_until_healed() {
 }
 
 #[test]
-fn a_dropped_subscribe_leaves_no_subscription() {
+fn cancelled_subscribe_leaves_no_subscription() {
     for seed in 0..200 {
         let fixture = fixture(seed);
         let unreliable = Network {
@@ -277,7 +279,7 @@ fn a_dropped_subscribe_leaves_no_subscription() {
 }
 
 #[test]
-fn the_seed_determines_which_notifications_arrive() {
+fn seed_determines_which_notifications_arrive() {
     let run = |seed| {
         let fixture = fixture(seed);
         let unreliable = Network {

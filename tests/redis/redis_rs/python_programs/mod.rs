@@ -1,6 +1,7 @@
-//! `PythonLockNode` and Python programs with python-redis-lock share a lock.
+//! Verifies that `PythonLockNode` interoperates with Python processes running python-redis-lock,
+//! against a real Redis server.
 //!
-//! `scripts/test --full` installs the package, and names its folder in `REDLOCKS_PYTHON`.
+//! `scripts/test --full` installs the package and points `REDLOCKS_PYTHON` at its directory.
 
 mod program;
 
@@ -30,19 +31,19 @@ fn redlock(server: &Server) -> Redlock {
         .unwrap()
 }
 
-/// The remaining time of the lock, as a refusal reports it.
-async fn left(node: &PythonLockNode) -> Option<Duration> {
+/// Returns the lock's remaining TTL, as reported by a refused acquire.
+async fn remaining_ttl(node: &PythonLockNode) -> Option<Duration> {
     match node
         .acquire(&resource("r"), &token("other"), ttl(1_000))
         .await
         .unwrap()
     {
         Vote::Refused(Refusal::HeldByAnother { remaining, .. }) => remaining,
-        other => panic!("{other:?} is not a refusal for another holder"),
+        other => panic!("expected `HeldByAnother`, got {other:?}"),
     }
 }
 
-async fn take(node: &PythonLockNode) {
+async fn acquire(node: &PythonLockNode) {
     let vote = node
         .acquire(&resource("r"), &token("mine"), ttl(60_000))
         .await
@@ -58,7 +59,7 @@ async fn release(node: &PythonLockNode) {
     assert_eq!(reply, Vote::granted());
 }
 
-/// Waits until this many connections wait for a signal.
+/// Waits until exactly `count` connections are blocked waiting for a signal.
 async fn wait_until_blocked(server: &Server, count: u64) {
     let waits = format!("blocked_clients:{count}\r\n");
     until(TEST_TIMEOUT, async || {
@@ -70,22 +71,22 @@ async fn wait_until_blocked(server: &Server, count: u64) {
     .await;
 }
 
-fn one_signal(server: &Server) {
+fn assert_one_signal(server: &Server) {
     let keys = server.keys().unwrap();
     let signals: u64 = server.cmd(&["LLEN", "lock-signal:r"]).unwrap();
-    let left = pttl(server, "lock-signal:r");
+    let remaining_ttl = pttl(server, "lock-signal:r");
     assert!(keys.iter().all(|key| key == "lock-signal:r"), "{keys:?}");
     assert_eq!(signals, 1);
-    assert!((1..=1_000).contains(&left), "{left}");
+    assert!((1..=1_000).contains(&remaining_ttl), "{remaining_ttl}");
 }
 
 #[tokio::test]
 #[ignore = "needs python-redis-lock"]
-async fn both_sides_exclude_each_other() {
+async fn mutual_exclusion_holds_between_rust_and_python() {
     let server = Server::start().unwrap();
     let node = node(&server);
     let mut python = Program::start(&server, "expire=60").await;
-    take(&node).await;
+    acquire(&node).await;
     assert_eq!(
         python.evaluate("lock.acquire(blocking=False)").await,
         "False"
@@ -97,15 +98,15 @@ async fn both_sides_exclude_each_other() {
         "raised NotAcquired"
     );
     release(&node).await;
-    one_signal(&server);
+    assert_one_signal(&server);
     assert_eq!(
         python.evaluate("lock.acquire(blocking=False)").await,
         "True"
     );
-    let left = left(&node).await.unwrap();
+    let remaining_ttl = remaining_ttl(&node).await.unwrap();
     assert!(
-        (Duration::from_secs(50)..=Duration::from_secs(60)).contains(&left),
-        "{left:?}"
+        (Duration::from_secs(50)..=Duration::from_secs(60)).contains(&remaining_ttl),
+        "{remaining_ttl:?}"
     );
     let refused = node.release(&resource("r"), &token("mine")).await.unwrap();
     assert!(
@@ -113,23 +114,23 @@ async fn both_sides_exclude_each_other() {
         "{refused:?}"
     );
     assert_eq!(python.evaluate("lock.release()").await, "None");
-    one_signal(&server);
-    take(&node).await;
+    assert_one_signal(&server);
+    acquire(&node).await;
 }
 
 #[tokio::test]
 #[ignore = "needs python-redis-lock"]
-async fn a_release_in_rust_wakes_python() {
+async fn rust_release_wakes_python_waiter() {
     let server = Server::start().unwrap();
     // The lock has no expiry, so only a signal can wake the Python program.
     let node = node(&server);
     let mut python = Program::start(&server, "").await;
-    // With and without a notification.
-    for held in [true, false] {
-        take(&node).await;
+    // Release both with and without a notification.
+    for notify in [true, false] {
+        acquire(&node).await;
         python.start_expression("lock.acquire()").await;
         wait_until_blocked(&server, 1).await;
-        if held {
+        if notify {
             release(&node).await;
         } else {
             let vote = node.release(&resource("r"), &token("mine")).await.unwrap();
@@ -137,7 +138,7 @@ async fn a_release_in_rust_wakes_python() {
         }
         assert_eq!(python.result().await, "True");
         assert_eq!(
-            left(&node).await,
+            remaining_ttl(&node).await,
             None,
             "without `expire`, the lock has no expiry"
         );
@@ -148,13 +149,13 @@ async fn a_release_in_rust_wakes_python() {
 
 #[tokio::test]
 #[ignore = "needs python-redis-lock"]
-async fn after_a_crash_in_python_the_lock_expires() {
+async fn lock_expires_after_python_holder_crashes() {
     let server = Server::start().unwrap();
     let node = node(&server);
     let mut python = Program::start(&server, "expire=6").await;
     assert_eq!(python.evaluate("lock.acquire()").await, "True");
-    assert!(left(&node).await.unwrap() <= Duration::from_secs(6));
-    python.die().await;
+    assert!(remaining_ttl(&node).await.unwrap() <= Duration::from_secs(6));
+    python.kill().await;
     redlock(&server)
         .lock("r")
         .timeout(TEST_TIMEOUT)
@@ -166,7 +167,7 @@ async fn after_a_crash_in_python_the_lock_expires() {
 
 #[tokio::test]
 #[ignore = "needs python-redis-lock"]
-async fn a_lock_that_python_renews_is_kept() {
+async fn lock_renewed_by_python_stays_held() {
     let server = Server::start().unwrap();
     let node = node(&server);
     let mut python = Program::start(&server, "expire=6, auto_renewal=True").await;
@@ -175,34 +176,34 @@ async fn a_lock_that_python_renews_is_kept() {
     while start.elapsed() < Duration::from_secs(9) {
         assert!(
             pttl(&server, "lock:r") > 100,
-            "Python has not renewed its lock"
+            "Python did not renew its lock"
         );
-        assert!(left(&node).await.unwrap() <= Duration::from_secs(6));
+        assert!(remaining_ttl(&node).await.unwrap() <= Duration::from_secs(6));
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(python.evaluate("lock.release()").await, "None");
-    take(&node).await;
+    acquire(&node).await;
 }
 
 #[tokio::test]
 #[ignore = "needs python-redis-lock"]
-async fn the_id_is_enough_to_extend_and_release_on_either_side() {
+async fn either_side_can_extend_and_release_by_id() {
     let server = Server::start().unwrap();
     let node = node(&server);
     let name = resource("r");
-    take(&node).await;
+    acquire(&node).await;
     let mut python = Program::start(&server, "expire=90, id='mine'").await;
     assert_eq!(python.evaluate("lock.extend()").await, "None");
     assert!((60_001..=90_000).contains(&pttl(&server, "lock:r")));
     assert_eq!(python.evaluate("lock.release()").await, "None");
-    one_signal(&server);
+    assert_one_signal(&server);
 
     let mut python = Program::start(&server, "expire=60").await;
     assert_eq!(python.evaluate("lock.acquire()").await, "True");
     let id = python.evaluate("lock.id").await;
     let id = token(id.trim_matches('\''));
     let KeyState::Held { token, .. } = node.inspect(&name).await.unwrap() else {
-        panic!("the lock is free")
+        panic!("expected the lock to be held")
     };
     assert_eq!(token, id);
     assert_eq!(
@@ -212,7 +213,7 @@ async fn the_id_is_enough_to_extend_and_release_on_either_side() {
     assert!((60_001..=90_000).contains(&pttl(&server, "lock:r")));
     let reply = node.release_and_notify(&name, &id).await.unwrap();
     assert_eq!(reply, Vote::granted());
-    one_signal(&server);
+    assert_one_signal(&server);
     assert_eq!(
         python.evaluate("lock.release()").await,
         "raised NotAcquired"
@@ -270,25 +271,25 @@ async fn extensions_behave_as_in_python_but_never_shorten() {
     );
     assert!(
         (60_001..=90_000).contains(&pttl(&server, "lock:r")),
-        "the node has shortened it"
+        "the node must not shorten the TTL"
     );
     assert_eq!(python.evaluate("lock.extend()").await, "None");
     assert!(
         (1..=60_000).contains(&pttl(&server, "lock:r")),
-        "Python does not shorten"
+        "Python should have shortened the TTL"
     );
 }
 
 #[tokio::test]
 #[ignore = "needs python-redis-lock"]
-async fn either_side_can_reset_the_locks_of_the_other() {
+async fn either_side_can_reset_the_others_locks() {
     let server = Server::start().unwrap();
     let node = node(&server);
     let mut python = Program::start(&server, "").await;
-    take(&node).await;
+    acquire(&node).await;
     assert_eq!(python.evaluate("lock.reset()").await, "None");
-    one_signal(&server);
-    take(&node).await;
+    assert_one_signal(&server);
+    acquire(&node).await;
     assert_eq!(
         python.evaluate("redis_lock.reset_all(client)").await,
         "None"
@@ -296,7 +297,7 @@ async fn either_side_can_reset_the_locks_of_the_other() {
     assert_eq!(server.keys().unwrap(), ["lock-signal:r"]);
 
     for all in [false, true] {
-        take(&node).await;
+        acquire(&node).await;
         python.start_expression("lock.acquire()").await;
         wait_until_blocked(&server, 1).await;
         if all {
@@ -314,19 +315,19 @@ async fn either_side_can_reset_the_locks_of_the_other() {
     }
 }
 
-/// Increments a number without an atomic command, so a missing lock would lose some increments.
-const COUNT: &str = "[(lock.acquire(), client.set('count', int(client.get('count') or 0) + 1), \
+/// Increments a counter non-atomically, so updates are lost unless the lock works.
+const INCREMENT_LOOP: &str = "[(lock.acquire(), client.set('count', int(client.get('count') or 0) + 1), \
                      lock.release()) for _ in range(100)] and 'done'";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs python-redis-lock"]
 async fn concurrent_increments_in_rust_and_python_are_not_lost() {
     let server = Server::start().unwrap();
-    // Python does not poll, so it depends on the signals of the other programs.
+    // Python doesn't poll, so it relies on the other clients' signals.
     let mut programs = Vec::new();
     for _ in 0..2 {
         let mut program = Program::start(&server, "").await;
-        program.start_expression(COUNT).await;
+        program.start_expression(INCREMENT_LOOP).await;
         programs.push(program);
     }
     let work = (0..2).map(|_| {
@@ -364,7 +365,7 @@ async fn concurrent_increments_in_rust_and_python_are_not_lost() {
 
 #[tokio::test]
 #[ignore = "needs python-redis-lock"]
-async fn rust_and_python_can_take_turns() {
+async fn lock_alternates_between_rust_and_python() {
     let server = Server::start().unwrap();
     let redlock = redlock(&server);
     let lock = redlock.lock("r");

@@ -1,3 +1,5 @@
+//! Provides [`Program`], which drives python-redis-lock in a child process.
+
 use std::{
     env,
     process::{Command, Stdio},
@@ -11,18 +13,18 @@ use tokio::{
     time::timeout,
 };
 
-/// A Python program with a `lock` of python-redis-lock for the resource `r`.
+/// A Python process in which `lock` is a python-redis-lock `Lock` on the resource `r`.
 pub(crate) struct Program {
     process: Child,
     input: ChildStdin,
-    answers: Lines<BufReader<ChildStdout>>,
+    output: Lines<BufReader<ChildStdout>>,
 }
 
 impl Program {
-    /// Starts the program. Its lock gets these arguments after the client and the name, such as
-    /// `"expire=5"`.
+    /// Starts the process. `arguments`, such as `"expire=5"`, are passed to the `Lock` constructor
+    /// after the client and the name.
     pub(crate) async fn start(server: &Server, arguments: &str) -> Self {
-        let packages = env::var("REDLOCKS_PYTHON").unwrap_or_else(|_| panic!("{ADVICE}"));
+        let packages = env::var("REDLOCKS_PYTHON").unwrap_or_else(|_| panic!("{SETUP_HINT}"));
         let mut command = Command::new("python3");
         command
             .arg(concat!(
@@ -37,49 +39,52 @@ impl Program {
         let mut process = tokio::process::Command::from(command)
             .kill_on_drop(true)
             .spawn()
-            .unwrap_or_else(|error| panic!("python3 cannot be run ({error}): {ADVICE}"));
+            .unwrap_or_else(|error| panic!("failed to run python3 ({error}): {SETUP_HINT}"));
         let input = process.stdin.take().unwrap();
-        let answers = BufReader::new(process.stdout.take().unwrap()).lines();
+        let output = BufReader::new(process.stdout.take().unwrap()).lines();
         let mut program = Self {
             process,
             input,
-            answers,
+            output,
         };
         let version = program.evaluate("redis_lock.__version__").await;
-        assert!(version.starts_with("'4."), "{version} is another format");
+        assert!(
+            version.starts_with("'4."),
+            "expected python-redis-lock 4.x, got {version}"
+        );
         program
     }
 
-    /// Evaluates an expression, and waits for the result.
+    /// Evaluates an expression and waits for the result.
     pub(crate) async fn evaluate(&mut self, expression: &str) -> String {
         self.start_expression(expression).await;
         self.result().await
     }
 
-    /// Starts to evaluate an expression.
+    /// Starts evaluating an expression without waiting for the result.
     pub(crate) async fn start_expression(&mut self, expression: &str) {
         let line = format!("{expression}\n");
         self.input
             .write_all(line.as_bytes())
             .await
-            .unwrap_or_else(|_| panic!("{ADVICE}"));
+            .unwrap_or_else(|_| panic!("{SETUP_HINT}"));
     }
 
     /// Waits for the result of the last expression.
     pub(crate) async fn result(&mut self) -> String {
-        let line = timeout(TEST_TIMEOUT, self.answers.next_line()).await;
-        line.expect("the program is late")
+        let line = timeout(TEST_TIMEOUT, self.output.next_line()).await;
+        line.expect("timed out waiting for Python")
             .unwrap()
-            .unwrap_or_else(|| panic!("{ADVICE}"))
+            .unwrap_or_else(|| panic!("{SETUP_HINT}"))
     }
 
-    /// Kills the program.
-    pub(crate) async fn die(mut self) {
+    /// Kills the process.
+    pub(crate) async fn kill(mut self) {
         self.process.kill().await.unwrap();
     }
 }
 
-/// Longer than any expression takes.
+/// The maximum time to wait for an expression's result.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
-const ADVICE: &str = "these tests need python3 with the packages redis and python-redis-lock in \
-                      the folder that REDLOCKS_PYTHON names: run scripts/test --full";
+const SETUP_HINT: &str = "these tests need python3 with the redis and python-redis-lock packages in \
+                      the REDLOCKS_PYTHON directory: run scripts/test --full";

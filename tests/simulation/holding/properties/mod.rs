@@ -1,4 +1,4 @@
-//! Properties of a held lock. Each is checked on its own, with many seeds.
+//! Verifies each property of a held lock in its own simulation, across many seeds.
 
 mod ends;
 mod stays_held;
@@ -26,10 +26,10 @@ fn held_locks_have_the_expected_properties() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// The name of a property, and its check for a seed.
+/// A property's name and the function that checks it for one seed.
 type Property = (&'static str, fn(&Recorder) -> CheckResult);
 
-/// The error describes the violation.
+/// The result of a property check. An error describes the violation.
 type CheckResult = Result<(), String>;
 
 struct HoldingTest {
@@ -50,7 +50,7 @@ impl HoldingTest {
             .nodes(self.cluster.links())
             .ttl(TTL)
             .node_timeout(NODE_TIMEOUT)
-            .retry(Retry::fixed(PAUSE).unlimited())
+            .retry(Retry::fixed(RETRY_DELAY).unlimited())
             .random(Arc::new(SimRandom::new(self.random().next_u64())))
             .runtime(client.to_runtime());
         (client, redlock)
@@ -63,21 +63,24 @@ impl HoldingTest {
     fn acquire(&self, redlock: &Redlock) -> Guard {
         self.sim
             .block_on(redlock.lock("r").into_future())
-            .expect("there are no faults")
+            .expect("acquire should succeed without faults")
     }
 
-    /// Waits until another client has acquired the lock, and returns when that was.
+    /// Waits for another client to acquire the lock and returns the acquisition time.
     fn next_holder(&self) -> Moment {
         let (_, redlock) = self.client();
-        let redlock = redlock.renewal(Renewal::off()).build().expect("valid");
+        let redlock = redlock
+            .renewal(Renewal::off())
+            .build()
+            .expect("settings should be valid");
         let next = self
             .sim
             .block_on(redlock.lock("r").timeout(TTL * 100).into_future());
-        drop(next.expect("every lock expires"));
+        drop(next.expect("lock should eventually expire"));
         self.sim.now()
     }
 
-    /// The number of keys on all nodes.
+    /// Returns the total number of keys across all nodes.
     fn keys(&self) -> usize {
         self.cluster
             .nodes()
@@ -86,8 +89,8 @@ impl HoldingTest {
             .sum()
     }
 
-    /// The number of extensions that all nodes have executed.
-    fn extends(&self) -> u64 {
+    /// Returns the total number of extend requests executed across all nodes.
+    fn extend_count(&self) -> u64 {
         self.cluster
             .nodes()
             .iter()
@@ -96,22 +99,22 @@ impl HoldingTest {
     }
 }
 
-fn check(holds: bool, violation: impl FnOnce() -> String) -> CheckResult {
-    if holds { Ok(()) } else { Err(violation()) }
+fn check(condition: bool, violation: impl FnOnce() -> String) -> CheckResult {
+    if condition { Ok(()) } else { Err(violation()) }
 }
 
 pub(crate) const PROPERTIES: [Property; 13] = [
     (
-        "survives failures of single nodes",
-        stays_held::survives_failures_of_single_nodes,
+        "survives single-node failures",
+        stays_held::survives_single_node_failures,
     ),
     (
         "leaves no restored keys",
         stays_held::leaves_no_restored_keys,
     ),
     (
-        "ends at `max_hold` if forgotten",
-        ends::ends_at_max_hold_if_forgotten,
+        "expires at `max_hold` if leaked",
+        ends::expires_at_max_hold_if_leaked,
     ),
     ("expires after a crash", ends::expires_after_a_crash),
     (
@@ -119,30 +122,36 @@ pub(crate) const PROPERTIES: [Property; 13] = [
         ends::is_kept_for_the_minimum_hold_time,
     ),
     (
-        "can be handed to another client",
-        stays_held::can_be_handed_to_another_client,
+        "can be transferred to another client",
+        stays_held::can_be_transferred_to_another_client,
     ),
     (
         "is renewed after each extension",
         stays_held::is_renewed_after_each_extension,
     ),
     (
-        "can be extended while renewed",
-        stays_held::can_be_extended_while_renewed,
+        "can be extended during renewal",
+        stays_held::can_be_extended_during_renewal,
     ),
-    ("restores keys again", stays_held::restores_keys_again),
+    (
+        "retries key restoration",
+        stays_held::retries_key_restoration,
+    ),
     ("expires during a suspend", ends::expires_during_a_suspend),
     (
         "is not renewed without its guard",
         ends::is_not_renewed_without_its_guard,
     ),
-    ("counts only kept keys", stays_held::counts_only_kept_keys),
-    ("reports a lost quorum", ends::reports_a_lost_quorum),
+    (
+        "excludes restored keys from the quorum",
+        stays_held::excludes_restored_keys_from_quorum,
+    ),
+    ("reports quorum loss", ends::reports_quorum_loss),
 ];
 
 const LONG_TTL: Duration = Duration::from_secs(600);
 const SHORT_TTL: Duration = Duration::from_millis(200);
 const TTL: Duration = Duration::from_secs(3);
 const NODE_TIMEOUT: Duration = Duration::from_millis(100);
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 const ROUNDS: u32 = 20;

@@ -1,4 +1,5 @@
-//! A lock stays held while single nodes fail, and while it is extended and handed over.
+//! Verifies in the simulator that a lock stays held through single-node failures, extensions and
+//! transfers between clients.
 
 use std::{
     sync::{Arc, Mutex},
@@ -12,9 +13,9 @@ use redlocks_tests::FLUSH_TIMEOUT;
 use super::{CheckResult, HoldingTest, NODE_TIMEOUT, ROUNDS, SHORT_TTL, TTL, check};
 use crate::harness::{Recorder, index};
 
-/// One node after the other hangs, or restarts without its data. Renewal must restore the keys, or
-/// the lock would be lost after some rounds.
-pub(crate) fn survives_failures_of_single_nodes(recorder: &Recorder) -> CheckResult {
+/// Checks that the lock survives as nodes hang or restart with data loss, one at a time. Unless
+/// renewal restores the keys, the lock is lost within a few rounds.
+pub(crate) fn survives_single_node_failures(recorder: &Recorder) -> CheckResult {
     let nodes = if recorder.seed().is_multiple_of(2) {
         3
     } else {
@@ -22,7 +23,7 @@ pub(crate) fn survives_failures_of_single_nodes(recorder: &Recorder) -> CheckRes
     };
     let fixture = HoldingTest::new(recorder, nodes);
     let (_, redlock) = fixture.client();
-    let redlock = redlock.build().expect("valid");
+    let redlock = redlock.build().expect("settings should be valid");
     let guard = fixture.acquire(&redlock);
     let random = fixture.random();
     for round in 0..ROUNDS {
@@ -38,7 +39,7 @@ pub(crate) fn survives_failures_of_single_nodes(recorder: &Recorder) -> CheckRes
                 .advance(random.between(Duration::ZERO, TTL / 10));
             node.restart();
         }
-        // After this time, one whole renewal has restored the key.
+        // Wait long enough for a full renewal to restore the key.
         fixture
             .sim
             .advance(TTL / 3 + random.between(NODE_TIMEOUT * 2, TTL / 3));
@@ -47,28 +48,30 @@ pub(crate) fn survives_failures_of_single_nodes(recorder: &Recorder) -> CheckRes
         })?;
     }
     fixture.sim.advance(TTL);
-    let all = nodes - redlock.quorum().majority();
-    check(guard.spare_nodes() == all, || {
-        format!("there are {} spare nodes", guard.spare_nodes())
+    let expected_spares = nodes - redlock.quorum().majority();
+    check(guard.spare_nodes() == expected_spares, || {
+        format!("unexpected spare node count: {}", guard.spare_nodes())
     })?;
     let release = fixture.sim.block_on(guard.release());
     check(release.is_released(), || format!("{release}"))?;
     assert!(fixture.sim.block_on(redlock.flush(FLUSH_TIMEOUT)));
-    check(fixture.keys() == 0, || "a restored key is left".to_owned())
+    check(fixture.keys() == 0, || {
+        "a restored key was left behind".to_owned()
+    })
 }
 
-/// The request that restores a key is lost. Then the next renewal restores it.
-pub(crate) fn restores_keys_again(recorder: &Recorder) -> CheckResult {
+/// Checks that the next renewal retries if the request to restore a key is dropped.
+pub(crate) fn retries_key_restoration(recorder: &Recorder) -> CheckResult {
     let fixture = HoldingTest::new(recorder, 3);
     let (_, redlock) = fixture.client();
-    let redlock = redlock.build().expect("valid");
+    let redlock = redlock.build().expect("settings should be valid");
     let guard = fixture.acquire(&redlock);
     fixture.sim.advance(TTL / 2);
     fixture.cluster.nodes()[index(fixture.random(), 3)].evict(guard.resource());
     fixture
         .sim
         .block_on(guard.extend(TTL))
-        .expect("two nodes have the key");
+        .expect("a quorum should still have the key");
     fixture.cluster.network(Network {
         drop_request: 1.0,
         blackhole: 1.0,
@@ -76,7 +79,7 @@ pub(crate) fn restores_keys_again(recorder: &Recorder) -> CheckResult {
     });
     fixture.sim.advance(NODE_TIMEOUT / 10);
     check(fixture.keys() == 2, || {
-        format!("already {} nodes have the key", fixture.keys())
+        format!("expected the key on 2 nodes, found {}", fixture.keys())
     })?;
     fixture.cluster.network(Network::default());
     fixture.sim.advance(TTL / 2);
@@ -85,10 +88,12 @@ pub(crate) fn restores_keys_again(recorder: &Recorder) -> CheckResult {
     })?;
     drop(guard);
     assert!(fixture.sim.block_on(redlock.flush(FLUSH_TIMEOUT)));
-    check(fixture.keys() == 0, || "a restored key is left".to_owned())
+    check(fixture.keys() == 0, || {
+        "a restored key was left behind".to_owned()
+    })
 }
 
-/// A lock is released while a key is being restored.
+/// Checks that releasing a lock while a key is being restored leaves no keys behind.
 pub(crate) fn leaves_no_restored_keys(recorder: &Recorder) -> CheckResult {
     let fixture = HoldingTest::new(recorder, 3);
     fixture.cluster.network(Network {
@@ -96,7 +101,10 @@ pub(crate) fn leaves_no_restored_keys(recorder: &Recorder) -> CheckResult {
         ..Network::default()
     });
     let (_, redlock) = fixture.client();
-    let redlock = redlock.renewal(Renewal::off()).build().expect("valid");
+    let redlock = redlock
+        .renewal(Renewal::off())
+        .build()
+        .expect("settings should be valid");
     for _ in 0..ROUNDS {
         let guard = fixture.acquire(&redlock);
         fixture.sim.advance(NODE_TIMEOUT);
@@ -104,20 +112,22 @@ pub(crate) fn leaves_no_restored_keys(recorder: &Recorder) -> CheckResult {
         fixture
             .sim
             .block_on(guard.extend(TTL))
-            .expect("two nodes have the key");
+            .expect("a quorum should still have the key");
         fixture
             .sim
             .advance(fixture.random().between(Duration::ZERO, NODE_TIMEOUT / 20));
         drop(guard);
         assert!(fixture.sim.block_on(redlock.flush(FLUSH_TIMEOUT)));
-        check(fixture.keys() == 0, || "a restored key is left".to_owned())?;
+        check(fixture.keys() == 0, || {
+            "a restored key was left behind".to_owned()
+        })?;
     }
     Ok(())
 }
 
-/// After an extension, a quorum of nodes keeps the key until the new end of validity. Nodes that
-/// had lost the key do not count, even if it is restored.
-pub(crate) fn counts_only_kept_keys(recorder: &Recorder) -> CheckResult {
+/// Checks that after an extension, a quorum keeps the key for the whole new validity period. Nodes
+/// that had lost the key don't count, even if it's then restored.
+pub(crate) fn excludes_restored_keys_from_quorum(recorder: &Recorder) -> CheckResult {
     let nodes = if recorder.seed().is_multiple_of(2) {
         3
     } else {
@@ -125,7 +135,7 @@ pub(crate) fn counts_only_kept_keys(recorder: &Recorder) -> CheckResult {
     };
     let fixture = HoldingTest::new(recorder, nodes);
     let (client, redlock) = fixture.client();
-    let redlock = redlock.build().expect("valid");
+    let redlock = redlock.build().expect("settings should be valid");
     let guard = fixture.acquire(&redlock);
     let resource = guard.resource().clone();
     let token = guard.token().clone();
@@ -136,12 +146,12 @@ pub(crate) fn counts_only_kept_keys(recorder: &Recorder) -> CheckResult {
     let mut before = fixture.sim.now().saturating_add(loss.remaining());
     fixture.sim.after_each_step(move || {
         let until = client.true_time(client.now().saturating_add(loss.remaining()));
-        let ends = all_nodes
+        let expiries = all_nodes
             .iter()
             .filter_map(|node| node.key_expiry(&resource, &token));
-        let kept = ends.filter(|end| *end >= until).count();
+        let kept = expiries.filter(|expiry| *expiry >= until).count();
         if loss.is_valid() && until > before && kept <= nodes / 2 {
-            let mut found = found.lock().expect("no other user panics");
+            let mut found = found.lock().expect("mutex poisoned");
             *found = Err(format!(
                 "valid until {until:?}, but only {kept} nodes keep the key"
             ));
@@ -152,7 +162,7 @@ pub(crate) fn counts_only_kept_keys(recorder: &Recorder) -> CheckResult {
         let random = fixture.random();
         let first = index(random, nodes);
         let node = |offset: usize| &fixture.cluster.nodes()[(first + offset) % nodes];
-        // The remaining nodes are not a quorum.
+        // Leave too few healthy nodes for a quorum.
         for offset in 0..nodes / 2 {
             node(offset).hang();
         }
@@ -161,11 +171,11 @@ pub(crate) fn counts_only_kept_keys(recorder: &Recorder) -> CheckResult {
         (0..nodes).for_each(|offset| node(offset).resume());
         fixture.sim.advance(TTL / 2);
     }
-    let result = result.lock().expect("no other user panics");
+    let result = result.lock().expect("mutex poisoned");
     result.clone()
 }
 
-/// Renewal continues after a manual extension with a shorter or longer TTL.
+/// Checks that renewal continues after a manual extension with a shorter or longer TTL.
 pub(crate) fn is_renewed_after_each_extension(recorder: &Recorder) -> CheckResult {
     let fixture = HoldingTest::new(recorder, 3);
     let random = fixture.random();
@@ -174,7 +184,7 @@ pub(crate) fn is_renewed_after_each_extension(recorder: &Recorder) -> CheckResul
     let redlock = redlock
         .renewal(Renewal::every(interval))
         .build()
-        .expect("valid");
+        .expect("settings should be valid");
     let guard = fixture.acquire(&redlock);
     for round in 0..ROUNDS {
         fixture.sim.advance(random.between(Duration::ZERO, TTL));
@@ -188,15 +198,19 @@ pub(crate) fn is_renewed_after_each_extension(recorder: &Recorder) -> CheckResul
     })
 }
 
-/// An extension derives its node timeout from its own TTL, not from the TTL of concurrent renewals.
-pub(crate) fn can_be_extended_while_renewed(recorder: &Recorder) -> CheckResult {
+/// Checks that an extension derives its node timeout from its own TTL rather than from a concurrent
+/// renewal's.
+pub(crate) fn can_be_extended_during_renewal(recorder: &Recorder) -> CheckResult {
     let fixture = HoldingTest::new(recorder, 3);
     let client = fixture.sim.client();
     let redlock = Redlock::builder()
         .nodes(fixture.cluster.links())
         .random(Arc::new(SimRandom::new(recorder.seed())))
         .runtime(client.to_runtime());
-    let redlock = redlock.ttl(SHORT_TTL).build().expect("valid");
+    let redlock = redlock
+        .ttl(SHORT_TTL)
+        .build()
+        .expect("settings should be valid");
     let guard = fixture.acquire(&redlock);
     // Too slow for renewals, which time out after a quarter of the short TTL.
     let fastest = SHORT_TTL * 13 / 100;
@@ -211,16 +225,16 @@ pub(crate) fn can_be_extended_while_renewed(recorder: &Recorder) -> CheckResult 
         .sim
         .advance(fixture.random().between(Duration::ZERO, SHORT_TTL / 3));
     let extended = fixture.sim.block_on(guard.extend(TTL));
-    check(extended.is_ok(), || "the extension has failed".to_owned())
+    check(extended.is_ok(), || "the extension failed".to_owned())
 }
 
-/// A client takes the lease out of its guard, and another one adopts it. Only the second client
-/// renews the lock, and the first one neither releases it nor reports a loss.
-pub(crate) fn can_be_handed_to_another_client(recorder: &Recorder) -> CheckResult {
+/// Checks that a lease can be detached from its guard and adopted by another client. Only the
+/// second client renews the lock, and the first neither releases it nor reports a loss.
+pub(crate) fn can_be_transferred_to_another_client(recorder: &Recorder) -> CheckResult {
     let fixture = HoldingTest::new(recorder, 3);
     let ((_, first), (_, second)) = (fixture.client(), fixture.client());
-    let first = first.build().expect("valid");
-    let second = second.build().expect("valid");
+    let first = first.build().expect("settings should be valid");
+    let second = second.build().expect("settings should be valid");
     let guard = fixture.acquire(&first);
     let loss = guard.loss_signal();
     fixture
@@ -228,11 +242,11 @@ pub(crate) fn can_be_handed_to_another_client(recorder: &Recorder) -> CheckResul
         .advance(fixture.random().between(Duration::ZERO, TTL));
     let lease = guard.into_lease();
     fixture.sim.advance(NODE_TIMEOUT);
-    let before = fixture.extends();
+    let before = fixture.extend_count();
     fixture
         .sim
         .advance(fixture.random().between(Duration::ZERO, TTL / 2));
-    check(fixture.extends() == before, || {
+    check(fixture.extend_count() == before, || {
         "the first client still renews the lock".to_owned()
     })?;
     let plain = Lease::new(lease.resource().clone(), lease.token().clone(), lease.ttl());
@@ -246,7 +260,7 @@ pub(crate) fn can_be_handed_to_another_client(recorder: &Recorder) -> CheckResul
     })?;
     let reason = fixture.sim.block_on(loss.lost());
     check(reason.is_none(), || {
-        format!("the first client reported the loss {reason:?}")
+        format!("the first client reported a loss: {reason:?}")
     })?;
     drop(first);
     fixture.sim.advance(NODE_TIMEOUT);

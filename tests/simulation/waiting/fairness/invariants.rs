@@ -1,24 +1,25 @@
-//! The properties of progress in `docs/design/safety.md`, and the number of attempts.
+//! Checks the liveness properties from `docs/design/safety.md`, and that waiters don't make
+//! excessive attempts.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use redlock_core::{Error, Guard, Moment, NodeResult, Resource, Ticket};
 use redlock_testkit::{MemoryNode, SimCluster, SimRuntime};
 
-use super::{FOREVER, NAME, NODE_TIMEOUT, TurnSettings};
+use super::{FOREVER, FairnessSettings, NAME, NODE_TIMEOUT};
 use crate::harness::{Kind, Recorder};
 
 #[derive(Debug)]
-pub(super) struct Turns {
+pub(super) struct FairnessInvariants {
     sim: SimRuntime,
     nodes: Vec<MemoryNode>,
     resource: Resource,
-    settings: Arc<TurnSettings>,
+    settings: Arc<FairnessSettings>,
     processes: Vec<ProcessState>,
-    /// Since when the lock has been due for its next holder.
+    /// When the lock became available to its next holder.
     due_since: Moment,
-    /// Whether a process has frozen or died.
-    was_disturbed: bool,
+    /// Whether any process has frozen or crashed.
+    any_stopped: bool,
     recorder: Recorder,
 }
 
@@ -27,10 +28,10 @@ struct ProcessState {
     running_tasks: usize,
     waiting_tasks: usize,
     holds: bool,
-    /// The end of the last freeze.
+    /// When the latest freeze ends.
     stopped_until: Moment,
-    /// When the process was last a part of the contest: it may then still have a reservation or
-    /// keys.
+    /// When the process last contended for the lock. A recent contender may still have a
+    /// reservation or keys.
     last_waited: Option<Moment>,
     ticket: Option<Ticket>,
     /// Set once every node stores the ticket.
@@ -41,18 +42,18 @@ struct ProcessState {
 #[derive(Debug)]
 struct Queued {
     since: Moment,
-    /// How often each process has acquired the lock.
+    /// How many times each process has acquired the lock.
     overtaken_by: BTreeMap<usize, u32>,
-    /// How often the lock or a reservation has been passed on.
-    hand_overs: u32,
+    /// How many times the lock or a reservation has been handed off.
+    handoffs: u32,
     attempts: u32,
 }
 
-impl Turns {
+impl FairnessInvariants {
     pub(super) fn new(
         recorder: &Recorder,
         cluster: &SimCluster,
-        settings: &Arc<TurnSettings>,
+        settings: &Arc<FairnessSettings>,
     ) -> Self {
         let sim = recorder.sim();
         let process = |_| ProcessState {
@@ -64,9 +65,9 @@ impl Turns {
             nodes: cluster.nodes().to_vec(),
             resource: Resource::new(NAME).unwrap(),
             settings: Arc::clone(settings),
-            processes: settings.distances.iter().map(process).collect(),
+            processes: settings.extra_latencies.iter().map(process).collect(),
             due_since: sim.now(),
-            was_disturbed: false,
+            any_stopped: false,
             recorder: recorder.clone(),
         }
     }
@@ -87,17 +88,17 @@ impl Turns {
         queued.attempts += 1;
         let Queued {
             since,
-            hand_overs,
+            handoffs,
             attempts,
             ..
         } = *queued;
-        // The process may have joined during a split vote, or while a release and a claim were
-        // under way. Each can call it twice, and it checks once more after the throttle interval.
-        let allowed = 3 + u64::from(hand_overs) + now.duration_since(since).as_secs() / 5;
-        if u64::from(attempts) > allowed && !self.was_disturbed {
+        // The process may have joined during a split vote, or while a release and a claim were in
+        // flight. Either can wake it twice, and it checks once more after the throttle interval.
+        let allowed = 3 + u64::from(handoffs) + now.duration_since(since).as_secs() / 5;
+        if u64::from(attempts) > allowed && !self.any_stopped {
             self.recorder.fail(
                 Kind::TooManyRequests,
-                format!("process {number} made {attempts} attempts in {hand_overs} hand-overs"),
+                format!("process {number} made {attempts} attempts in {handoffs} handoffs"),
             );
         }
     }
@@ -112,7 +113,7 @@ impl Turns {
         if process.queued.take().is_some() {
             self.saw(number, "served from the queue");
         }
-        let mut most = 0;
+        let mut max_overtakes = 0;
         for queued in self
             .processes
             .iter_mut()
@@ -120,12 +121,12 @@ impl Turns {
         {
             let times = queued.overtaken_by.entry(number).or_default();
             *times += 1;
-            most = most.max(*times);
+            max_overtakes = max_overtakes.max(*times);
         }
-        if most > 2 && !self.was_disturbed {
+        if max_overtakes > 2 && !self.any_stopped {
             self.recorder.fail(
                 Kind::OutOfTurn,
-                format!("process {number} got the lock {most} times before a queued one"),
+                format!("process {number} overtook a queued process {max_overtakes} times"),
             );
         }
     }
@@ -133,10 +134,10 @@ impl Turns {
     pub(super) fn released(&mut self, number: usize) {
         self.saw(number, "released");
         self.processes[number].holds = false;
-        self.passed_on(number);
+        self.handed_off(number);
     }
 
-    /// A task was cancelled, or got this error.
+    /// Records that a task failed with `error`, or was cancelled if there is none.
     pub(super) fn gave_up(&mut self, number: usize, error: Option<&Error>) {
         self.saw(
             number,
@@ -148,13 +149,13 @@ impl Turns {
         );
         let process = &mut self.processes[number];
         process.waiting_tasks -= 1;
-        let has_always_run = process.stopped_until == Moment::ORIGIN;
+        let never_stopped = process.stopped_until == Moment::ORIGIN;
         if process.waiting_tasks == 0 {
             process.ticket = None;
             process.queued = None;
-            self.passed_on(number);
+            self.handed_off(number);
         }
-        let Some(error) = error.filter(|_| has_always_run) else {
+        let Some(error) = error.filter(|_| never_stopped) else {
             return;
         };
         let nodes = error
@@ -166,7 +167,7 @@ impl Turns {
         {
             self.recorder.fail(
                 Kind::UnexpectedError,
-                format!("an error blames nodes that answer in time: {error}"),
+                format!("the error blames nodes that responded in time: {error}"),
             );
         }
     }
@@ -184,36 +185,36 @@ impl Turns {
         process.stopped_until = process
             .stopped_until
             .max(self.sim.now().saturating_add(duration));
-        self.was_disturbed = true;
+        self.any_stopped = true;
         self.due_since = self.sim.now();
     }
 
-    pub(super) fn task_ended(&mut self, number: usize) {
+    pub(super) fn task_finished(&mut self, number: usize) {
         self.processes[number].running_tasks -= 1;
     }
 
-    /// Whether all tasks have ended or died, or an invariant is violated.
+    /// Returns `true` once every task has finished or crashed, or an invariant has been violated.
     pub(super) fn is_over(&self) -> bool {
-        let has_ended = |process: &ProcessState| process.running_tasks == 0 || process.is_dead();
-        self.recorder.has_failed() || self.processes.iter().all(has_ended)
+        let is_finished = |process: &ProcessState| process.running_tasks == 0 || process.is_dead();
+        self.recorder.has_failed() || self.processes.iter().all(is_finished)
     }
 
-    /// Checks that nothing is left on the nodes.
-    pub(super) fn expect_nothing_left(&self) {
+    /// Asserts that nothing remains on the nodes, unless a process froze or crashed.
+    pub(super) fn assert_no_leftovers(&self) {
         let name = &self.resource;
-        let has_rest = |node: &MemoryNode| {
+        let has_leftovers = |node: &MemoryNode| {
             !node.queue(name).is_empty()
                 || node.reservation(name).is_some()
                 || node.subscription_count(name) > 0
                 || !node.keys().is_empty()
         };
-        if !self.was_disturbed && self.nodes.iter().any(has_rest) {
+        if !self.any_stopped && self.nodes.iter().any(has_leftovers) {
             self.recorder
-                .fail(Kind::Leftover, "a ticket, key or subscription is left");
+                .fail(Kind::Leftover, "leaked a ticket, key or subscription");
         }
     }
 
-    /// Runs after each step.
+    /// Checks that a free lock doesn't sit idle while a process is waiting. Runs after every step.
     pub(super) fn check(&mut self) {
         let now = self.sim.now();
         for number in 0..self.processes.len() {
@@ -231,7 +232,7 @@ impl Turns {
                 process.queued = Some(Queued {
                     since: now,
                     overtaken_by,
-                    hand_overs: 0,
+                    handoffs: 0,
                     attempts: 0,
                 });
                 self.saw(number, "queued");
@@ -244,47 +245,47 @@ impl Turns {
             self.due_since = now;
         }
         let idle = now.duration_since(self.due_since);
-        let limit = self.longest_idle_time();
-        // The keys of a process that has stopped stay until they expire.
-        if self.was_disturbed && self.has_key_of_stopped_process() {
+        let limit = self.max_idle_time();
+        // A stopped process's keys remain until they expire.
+        if self.any_stopped && self.stopped_process_has_key() {
             self.due_since = self.key_expiry();
         } else if idle > limit {
             self.recorder.fail(
                 Kind::NoProgress,
-                format!("a free lock with a waiter was not taken for {idle:?}, not {limit:?}"),
+                format!("a free lock with a waiter was not taken for {idle:?} (limit {limit:?})"),
             );
         }
     }
 
-    /// A few round trips of the most distant process that takes part, and a few node timeouts if
-    /// some have stopped.
-    fn longest_idle_time(&self) -> Duration {
-        let takes_part = |process: &ProcessState| {
+    /// Returns how long the lock may sit idle: a few round trips for the slowest contender, plus a
+    /// few node timeouts if any process has stopped.
+    fn max_idle_time(&self) -> Duration {
+        let is_contender = |process: &ProcessState| {
             process
                 .last_waited
                 .is_some_and(|last| last.saturating_add(NODE_TIMEOUT) >= self.due_since)
         };
-        let distances = self.processes.iter().zip(&self.settings.distances);
-        let distance = distances
-            .filter(|(process, _)| takes_part(process))
-            .map(|(_, far)| *far)
+        let extra_latencies = self.processes.iter().zip(&self.settings.extra_latencies);
+        let extra_latency = extra_latencies
+            .filter(|(process, _)| is_contender(process))
+            .map(|(_, latency)| *latency)
             .max();
-        let round_trip = (self.settings.latency + distance.unwrap_or_default()) * 2;
-        // Pauses after split votes last for a millisecond or more.
-        let round_trips = round_trip.max(super::MS) * ROUND_TRIPS;
+        let round_trip = (self.settings.latency + extra_latency.unwrap_or_default()) * 2;
+        // The backoff after a split vote is at least a millisecond.
+        let round_trips = round_trip.max(super::MS) * MAX_HANDOFF_ROUND_TRIPS;
         round_trips
-            + if self.was_disturbed {
+            + if self.any_stopped {
                 NODE_TIMEOUT * 3
             } else {
                 Duration::ZERO
             }
     }
 
-    fn has_key_of_stopped_process(&self) -> bool {
+    fn stopped_process_has_key(&self) -> bool {
         self.key_expiry() > self.sim.now()
     }
 
-    /// When the last key of a process that is not running expires.
+    /// Returns when the last key owned by a stopped process expires.
     fn key_expiry(&self) -> Moment {
         let now = self.sim.now();
         let keys = self.nodes.iter().flat_map(MemoryNode::keys).filter(|key| {
@@ -296,21 +297,22 @@ impl Turns {
             .unwrap_or(now)
     }
 
-    /// A process has released the lock or left the queue, so it is the turn of the next one.
-    fn passed_on(&mut self, number: usize) {
+    /// Records that a process released the lock or left the queue, making way for the next one.
+    fn handed_off(&mut self, number: usize) {
         self.due_since = self.due_since.max(self.sim.now());
         self.processes[number].last_waited = Some(self.sim.now());
-        self.count_hand_over();
+        self.count_handoff();
     }
 
-    /// A split vote counts too, because its keys are passed on to the first ticket.
-    pub(super) fn count_hand_over(&mut self) {
+    /// Counts a handoff for every queued process. Split votes count too, because their keys are
+    /// handed to the first ticket in the queue.
+    pub(super) fn count_handoff(&mut self) {
         for queued in self
             .processes
             .iter_mut()
             .filter_map(|process| process.queued.as_mut())
         {
-            queued.hand_overs += 1;
+            queued.handoffs += 1;
         }
     }
 
@@ -326,6 +328,6 @@ impl ProcessState {
     }
 }
 
-/// A hand-over takes one and a half round trips. It takes more if the waiter has yet to join, or
-/// votes are split.
-const ROUND_TRIPS: u32 = 16;
+/// A handoff takes one and a half round trips, or more if the waiter hasn't queued yet or the vote
+/// is split.
+const MAX_HANDOFF_ROUND_TRIPS: u32 = 16;

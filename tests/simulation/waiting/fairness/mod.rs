@@ -1,5 +1,6 @@
-//! Processes at different distances take turns at one lock. Tasks give up and are cancelled, and
-//! processes freeze and die. No message is lost.
+//! Verifies FIFO fairness between simulated processes that contend for one lock at different
+//! latencies. Tasks time out or are cancelled, and processes freeze or crash, but no messages are
+//! lost.
 
 mod invariants;
 
@@ -15,23 +16,23 @@ use redlock_core::{
 };
 use redlock_testkit::{Network, SimClient, SimCluster, SimLink, SimRandom, SimRuntime};
 
-use self::invariants::Turns;
+use self::invariants::FairnessInvariants;
 use crate::harness::{
     Checks, Intercepted, Interceptor, Recorder, Scenario, index, seed_count, up_to,
 };
 
-/// A free lock is taken within a few round trips, no process gets it more than twice before a
-/// queued one, and no error blames nodes that answer in time.
+/// A free lock is acquired within a few round trips, no process overtakes a queued process more
+/// than twice, and errors never blame nodes that responded in time.
 #[test]
-fn processes_take_turns() {
+fn lock_is_fair_between_processes() {
     let scenario = Scenario {
         workload: run,
-        faults: TurnSettings::draw,
+        faults: FairnessSettings::draw,
         checks: Checks::All,
     };
     scenario
         .run(seed_count(2_000, 5_000))
-        .expect_events(&EXPECTED_EVENTS);
+        .assert_saw_all(&EXPECTED_EVENTS);
 }
 
 /// Events that must occur at least once in a thousand seeds.
@@ -45,34 +46,34 @@ const EXPECTED_EVENTS: [&str; 7] = [
     "timed out",
 ];
 
-/// The settings of one run, drawn from its seed.
+/// The settings for one run, derived from its seed.
 #[derive(Debug)]
-struct TurnSettings {
+struct FairnessSettings {
     nodes: usize,
-    /// The longest latency of a message, without the distance of its process.
+    /// The maximum message latency, excluding each process's extra latency.
     latency: Duration,
-    distances: Vec<Duration>,
+    extra_latencies: Vec<Duration>,
     tasks: usize,
-    longest_hold: Duration,
+    max_hold: Duration,
     /// The probability that a task gives up early.
-    gives_up: f64,
-    /// How many times a process freezes or dies.
+    give_up_chance: f64,
+    /// How many process freezes or crashes to inject.
     stops: u64,
 }
 
-impl TurnSettings {
+impl FairnessSettings {
     fn draw(random: &SimRandom) -> Self {
-        let distance = |_| match random.below(3) {
+        let extra_latency = |_| match random.below(3) {
             0 => random.between(Duration::ZERO, 20 * MS),
             _ => Duration::ZERO,
         };
         Self {
             nodes: 1 + index(random, 5),
             latency: random.between(MS / 20, 2 * MS),
-            distances: (0..2 + index(random, 6)).map(distance).collect(),
+            extra_latencies: (0..2 + index(random, 6)).map(extra_latency).collect(),
             tasks: 1 + index(random, 3),
-            longest_hold: [MS, 10 * MS, 600 * MS][index(random, 3)],
-            gives_up: if random.chance(0.5) { 0.0 } else { 0.3 },
+            max_hold: [MS, 10 * MS, 600 * MS][index(random, 3)],
+            give_up_chance: if random.chance(0.5) { 0.0 } else { 0.3 },
             stops: if random.chance(0.6) {
                 0
             } else {
@@ -81,14 +82,14 @@ impl TurnSettings {
         }
     }
 
-    /// About the time in which each process has one turn.
+    /// Returns roughly how long it takes for every process to hold the lock once.
     fn round(&self) -> Duration {
-        let turn = |distance: &Duration| self.longest_hold + (self.latency + *distance) * 4;
-        self.distances.iter().map(turn).sum()
+        let turn = |extra_latency: &Duration| self.max_hold + (self.latency + *extra_latency) * 4;
+        self.extra_latencies.iter().map(turn).sum()
     }
 }
 
-fn run(recorder: &Recorder, draw: fn(&SimRandom) -> TurnSettings) {
+fn run(recorder: &Recorder, draw: fn(&SimRandom) -> FairnessSettings) {
     let sim = recorder.sim().clone();
     let random = sim.random();
     let settings = Arc::new(draw(random));
@@ -99,12 +100,14 @@ fn run(recorder: &Recorder, draw: fn(&SimRandom) -> TurnSettings) {
         max_latency: settings.latency,
         ..Network::default()
     });
-    let turns = Arc::new(Mutex::new(Turns::new(recorder, &cluster, &settings)));
-    let checked = Arc::clone(&turns);
-    sim.after_each_step(move || checked.lock().unwrap().check());
+    let invariants = Arc::new(Mutex::new(FairnessInvariants::new(
+        recorder, &cluster, &settings,
+    )));
+    let hook = Arc::clone(&invariants);
+    sim.after_each_step(move || hook.lock().unwrap().check());
 
-    let start = |number| Process::start(&sim, &cluster, &settings, &turns, number);
-    let processes: Vec<_> = (0..settings.distances.len()).map(start).collect();
+    let start = |number| Process::start(&sim, &cluster, &settings, &invariants, number);
+    let processes: Vec<_> = (0..settings.extra_latencies.len()).map(start).collect();
     for _ in 0..settings.stops {
         let process = processes[index(random, processes.len())].clone();
         let duration = if random.chance(0.5) {
@@ -117,18 +120,18 @@ fn run(recorder: &Recorder, draw: fn(&SimRandom) -> TurnSettings) {
             .saturating_add(random.between(Duration::ZERO, settings.round() * 3));
         sim.at(moment, move || {
             process
-                .turns
+                .invariants
                 .lock()
                 .unwrap()
                 .stopped(process.number, duration);
             process.client.freeze(duration);
         });
     }
-    while !turns.lock().unwrap().is_over() {
+    while !invariants.lock().unwrap().is_over() {
         sim.advance(100 * MS);
     }
     sim.advance(2 * NODE_TIMEOUT);
-    turns.lock().unwrap().expect_nothing_left();
+    invariants.lock().unwrap().assert_no_leftovers();
 }
 
 #[derive(Clone)]
@@ -137,56 +140,56 @@ struct Process {
     client: SimClient,
     number: usize,
     redlock: Redlock,
-    settings: Arc<TurnSettings>,
-    turns: Arc<Mutex<Turns>>,
+    settings: Arc<FairnessSettings>,
+    invariants: Arc<Mutex<FairnessInvariants>>,
 }
 
 impl Process {
     fn start(
         sim: &SimRuntime,
         cluster: &SimCluster,
-        settings: &Arc<TurnSettings>,
-        turns: &Arc<Mutex<Turns>>,
+        settings: &Arc<FairnessSettings>,
+        invariants: &Arc<Mutex<FairnessInvariants>>,
         number: usize,
     ) -> Self {
         let client = sim.client();
         let node = |(index, link): (usize, SimLink)| {
-            link.extra_latency(settings.distances[number]);
+            link.extra_latency(settings.extra_latencies[number]);
             Intercepted {
                 link,
                 interceptor: ReportAttempts {
                     process: number,
                     is_first: index == 0,
-                    turns: Arc::clone(turns),
+                    invariants: Arc::clone(invariants),
                 },
             }
         };
         let redlock = Redlock::builder()
             .nodes(cluster.links().into_iter().enumerate().map(node))
-            .observer(Arc::new(SplitVotes(Arc::clone(turns))))
+            .observer(Arc::new(SplitVotes(Arc::clone(invariants))))
             .owner(number.to_string())
             .node_timeout(NODE_TIMEOUT)
             .runtime(client.to_runtime())
             .random(Arc::new(SimRandom::new(sim.random().next_u64())))
             .build()
-            .expect("the settings are valid");
+            .expect("valid settings");
         let sim = sim.clone();
         let settings = Arc::clone(settings);
-        let turns = Arc::clone(turns);
+        let invariants = Arc::clone(invariants);
         let process = Self {
             sim,
             client,
             number,
             redlock,
             settings,
-            turns,
+            invariants,
         };
         for _ in 0..process.settings.tasks {
             let task = process.clone();
             process
                 .client
                 .spawn(async move { task.work().await })
-                .expect("the simulation runs");
+                .expect("the simulation should be running");
         }
         process
     }
@@ -201,49 +204,52 @@ impl Process {
             }
             self.call().await;
         }
-        self.turns.lock().unwrap().task_ended(self.number);
+        self.invariants.lock().unwrap().task_finished(self.number);
     }
 
     async fn call(&self) {
         let random = self.sim.random();
         let mut limit = [FOREVER; 2];
-        if random.chance(self.settings.gives_up) {
+        if random.chance(self.settings.give_up_chance) {
             limit[index(random, 2)] = random.between(MS / 10, self.settings.round());
         }
         let [timeout, cancel_after] = limit;
-        self.turns.lock().unwrap().wait_started(self.number);
+        self.invariants.lock().unwrap().wait_started(self.number);
         let lock = self.redlock.lock(NAME).timeout(timeout).into_future();
         let result = match select(lock, pin!(self.client.sleep(cancel_after))).await {
             Either::Left((result, _)) => result,
-            Either::Right(_) => return self.turns.lock().unwrap().gave_up(self.number, None),
+            Either::Right(_) => return self.invariants.lock().unwrap().gave_up(self.number, None),
         };
         let guard = match result {
             Ok(guard) => guard,
             Err(error) => {
                 return self
-                    .turns
+                    .invariants
                     .lock()
                     .unwrap()
                     .gave_up(self.number, Some(&error));
             }
         };
-        self.turns.lock().unwrap().acquired(self.number, &guard);
+        self.invariants
+            .lock()
+            .unwrap()
+            .acquired(self.number, &guard);
         self.client
-            .sleep(random.between(Duration::ZERO, self.settings.longest_hold))
+            .sleep(random.between(Duration::ZERO, self.settings.max_hold))
             .await;
-        self.turns.lock().unwrap().released(self.number);
+        self.invariants.lock().unwrap().released(self.number);
         if random.chance(0.5) {
             guard.release().await;
         }
     }
 }
 
-/// Reports the attempts of a process to the invariants.
+/// Reports a process's attempts to the invariant checker.
 struct ReportAttempts {
     process: usize,
-    /// Each attempt goes to all nodes, so only the first reports it.
+    /// Whether this is the first node. Attempts go to every node, so only the first reports them.
     is_first: bool,
-    turns: Arc<Mutex<Turns>>,
+    invariants: Arc<Mutex<FairnessInvariants>>,
 }
 
 impl Interceptor for ReportAttempts {
@@ -251,15 +257,18 @@ impl Interceptor for ReportAttempts {
         if self.is_first
             && let (Operation::Acquire { .. }, Some(ticket)) = (request.operation, request.ticket)
         {
-            self.turns.lock().unwrap().attempted(self.process, ticket);
+            self.invariants
+                .lock()
+                .unwrap()
+                .attempted(self.process, ticket);
         }
         link.call(request).await
     }
 }
 
-/// Reports attempts that have neither got the lock nor found a holder.
+/// Reports attempts that neither acquired the lock nor found a holder.
 #[derive(Debug)]
-struct SplitVotes(Arc<Mutex<Turns>>);
+struct SplitVotes(Arc<Mutex<FairnessInvariants>>);
 
 impl Observer for SplitVotes {
     fn event(&self, event: &Event<'_>) {
@@ -269,7 +278,7 @@ impl Observer for SplitVotes {
             ..
         } = event.kind
         {
-            self.0.lock().unwrap().count_hand_over();
+            self.0.lock().unwrap().count_handoff();
         }
     }
 }
@@ -277,6 +286,6 @@ impl Observer for SplitVotes {
 const NAME: &str = "r";
 const CALLS: usize = 4;
 const MS: Duration = Duration::from_millis(1);
-/// More than eight round trips of the most distant process, as the default would be.
+/// Like the default, this allows the slowest process more than eight round trips.
 const NODE_TIMEOUT: Duration = Duration::from_millis(400);
 const FOREVER: Duration = Duration::from_secs(1_000_000);

@@ -1,3 +1,5 @@
+//! Checks the liveness, ordering and cleanup invariants for waiting tasks.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
@@ -8,12 +10,12 @@ use redlock_core::{AcquireFailure, Event, EventKind, Guard, LossSignal, Moment, 
 use redlock_testkit::{MemoryNode, SimRuntime};
 
 use super::{
-    max_wait::{MOST_ATTEMPTS, MaxWait, SubscriptionCuts},
+    max_wait::{Disconnects, MAX_ATTEMPTS, MaxWait},
     settings::{Notifications, WaitSettings},
 };
 use crate::harness::{Kind, Recorder};
 
-/// Checks after each step that waiting tasks try to acquire a free lock in time.
+/// Checks after every step that waiters promptly try to acquire a free lock.
 pub(super) struct WaitInvariants {
     sim: SimRuntime,
     recorder: Recorder,
@@ -26,8 +28,8 @@ struct State {
     resources: BTreeMap<Resource, ResourceState>,
     task_count: u64,
     max_wait: MaxWait,
-    cuts: SubscriptionCuts,
-    /// The end of the last freeze of each client.
+    disconnects: Disconnects,
+    /// When each client's latest freeze ends.
     frozen_until: BTreeMap<usize, Moment>,
     /// How many acquires and extensions the nodes had executed when their keys were last read.
     calls: u64,
@@ -35,30 +37,30 @@ struct State {
 
 #[derive(Default)]
 struct ResourceState {
-    /// Tasks that wait, in the order in which they have begun.
+    /// The waiting tasks, in arrival order.
     waiting: BTreeMap<u64, WaitingTask>,
     holders: BTreeMap<u64, (usize, LossSignal)>,
-    /// The nodes that have had a key of each token, and the latest expiry of those keys.
+    /// For each token, the nodes that have ever stored its key, and the latest expiry among them.
     keys: BTreeMap<Token, (BTreeSet<usize>, Moment)>,
-    /// The latest expiry of each token's keys, if a quorum of nodes has had them. One attempt can
-    /// find them all, even if they never existed at the same time.
+    /// The latest key expiry for each token that has reached a quorum. A single attempt can observe
+    /// all of those keys, even if they never existed at the same time.
     expiries: BTreeMap<Token, Moment>,
-    /// The tokens of locks that were released while they were valid.
+    /// The tokens of locks that were released while still valid.
     released: BTreeSet<Token>,
     /// When the resource was last held.
     last_held: Moment,
     clients: BTreeMap<usize, ClientState>,
 }
 
-/// What a client has done for one resource.
+/// A client's activity on one resource.
 #[derive(Clone, Copy, Default)]
 struct ClientState {
     /// When the client last made an attempt, or its queue last changed.
     last_active: Moment,
     /// The number of attempts since the resource was last held.
     attempts: u32,
-    /// How many of its last attempts in a row were split votes. Other clients may have held the
-    /// resource since.
+    /// The number of consecutive split votes in the client's latest attempts. Other clients may
+    /// have held the resource in the meantime.
     split_votes: u32,
 }
 
@@ -72,8 +74,8 @@ impl WaitInvariants {
         let state = State {
             resources: BTreeMap::new(),
             task_count: 0,
-            max_wait: MaxWait::of(settings),
-            cuts: SubscriptionCuts::default(),
+            max_wait: MaxWait::during_faults(settings),
+            disconnects: Disconnects::default(),
             frozen_until: BTreeMap::new(),
             calls: 0,
         };
@@ -104,10 +106,10 @@ impl WaitInvariants {
         }
     }
 
-    /// Records that subscriptions have just been cut.
-    pub(super) fn subscriptions_cut(&self) {
+    /// Records a subscription disconnect.
+    pub(super) fn subscriptions_closed(&self) {
         let now = self.sim.now();
-        self.state().cuts.add(now);
+        self.state().disconnects.add(now);
     }
 
     pub(super) fn frozen(&self, client: usize, until: Moment) {
@@ -116,7 +118,7 @@ impl WaitInvariants {
         *frozen_until = until.max(*frozen_until);
     }
 
-    /// How long a client can have been frozen since this moment.
+    /// Returns an upper bound on how long `client` has been frozen since `moment`.
     pub(super) fn frozen_since(&self, client: usize, moment: Moment) -> Duration {
         self.state()
             .frozen_until
@@ -126,7 +128,7 @@ impl WaitInvariants {
             .duration_since(moment)
     }
 
-    /// A task begins to wait. Returns its number.
+    /// Records that a task started waiting, and returns its number.
     pub(super) fn wait_started(&self, client: usize, resource: &Resource) -> u64 {
         let since = self.sim.now();
         let mut state = self.state();
@@ -142,7 +144,7 @@ impl WaitInvariants {
         task
     }
 
-    /// A task has stopped waiting. Nothing happens if it has acquired the lock.
+    /// Records that a task stopped waiting. Does nothing if the task acquired the lock.
     pub(super) fn gave_up(&self, task: u64, resource: &Resource) {
         let now = self.sim.now();
         let mut state = self.state();
@@ -176,7 +178,7 @@ impl WaitInvariants {
         if let Some(earlier) = earlier {
             self.recorder.fail(
                 Kind::OutOfTurn,
-                format!("client {client}: task {task} has overtaken task {earlier}"),
+                format!("client {client}: task {task} overtook task {earlier}"),
             );
         }
         if !valid {
@@ -187,7 +189,7 @@ impl WaitInvariants {
         }
     }
 
-    /// A holder is about to release its lock, or has lost it.
+    /// Records that a holder is about to release its lock or has lost it.
     pub(super) fn hold_ended(&self, task: u64, resource: &Resource, token: &Token) {
         self.sim.without_stalls(|| self.check());
         let now = self.sim.now();
@@ -209,7 +211,7 @@ impl WaitInvariants {
         drop(loss);
     }
 
-    /// A client sends an acquire to the nodes.
+    /// Records that a client sent an acquire request to the nodes.
     pub(super) fn attempted(&self, client: usize, resource: &Resource) {
         let now = self.sim.now();
         let mut state = self.state();
@@ -218,7 +220,7 @@ impl WaitInvariants {
         client.attempts += 1;
     }
 
-    /// An attempt of a client has ended.
+    /// Updates the client's count of consecutive split votes when an attempt finishes.
     pub(super) fn count_split_votes(&self, client: usize, event: &Event<'_>) {
         let EventKind::AttemptFinished {
             failure, holder, ..
@@ -236,20 +238,20 @@ impl WaitInvariants {
         client.split_votes = if is_split { client.split_votes + 1 } else { 0 };
     }
 
-    /// Checks that no subscription and no key is left. Call this when no task waits, and all
-    /// messages have arrived.
-    pub(super) fn expect_nothing_left(&self, when: &str) {
+    /// Asserts that no subscriptions or keys remain. Call this once no tasks are waiting and all
+    /// messages have been delivered.
+    pub(super) fn assert_no_leftovers(&self, when: &str) {
         let state = &mut *self.state();
         for node in self.nodes.get().into_iter().flatten() {
             for resource in state.resources.keys() {
                 let left = node.subscription_count(resource);
                 if left > 0 {
-                    let violation = format!("{left} subscriptions are left {when}");
+                    let violation = format!("{left} leaked subscriptions {when}");
                     self.recorder.fail(Kind::Leftover, violation);
                 }
             }
             if let Some(key) = node.keys().first() {
-                let violation = format!("an orphan {when}: {key:?}");
+                let violation = format!("orphaned key {when}: {key:?}");
                 self.recorder.fail(Kind::Leftover, violation);
             }
         }
@@ -265,7 +267,7 @@ impl WaitInvariants {
         let State {
             resources,
             max_wait,
-            cuts,
+            disconnects,
             frozen_until,
             ..
         } = &mut *state;
@@ -278,15 +280,15 @@ impl WaitInvariants {
                     .for_each(|client| client.attempts = 0);
                 return None;
             }
-            let longest = |attempts| max_wait.after(attempts, cuts);
-            resource.overdue(name, longest, max_wait.notifications, frozen_until, now)
+            let limit = |attempts| max_wait.after(attempts, disconnects);
+            resource.overdue(name, limit, max_wait.notifications, frozen_until, now)
         });
         if let Some(violation) = violation {
             self.recorder.fail(Kind::NoProgress, violation);
         }
     }
 
-    /// Updates the expiries of keys that a quorum of nodes has.
+    /// Refreshes the expiry times of keys that have reached a quorum.
     fn read_keys(&self, state: &mut State, now: Moment) {
         let nodes = self.nodes.get().map(Vec::as_slice).unwrap_or_default();
         let calls = nodes.iter().map(MemoryNode::calls);
@@ -318,17 +320,17 @@ impl State {
             self.resources
                 .insert(resource.clone(), ResourceState::default());
         }
-        self.resources.get_mut(resource).expect("it was inserted")
+        self.resources.get_mut(resource).expect("inserted above")
     }
 }
 
 impl ResourceState {
-    /// Returns a violation if tasks wait for a free resource for too long without making an
-    /// attempt. `longest` gives the allowed delay for a given number of earlier attempts.
+    /// Returns a violation if tasks have waited on a free resource for too long without an attempt.
+    /// `limit` maps the number of previous attempts to the allowed delay.
     fn overdue(
         &self,
         name: &Resource,
-        longest: impl Fn(u32) -> Duration,
+        limit: impl Fn(u32) -> Duration,
         notifications: Notifications,
         frozen_until: &BTreeMap<usize, Moment>,
         now: Moment,
@@ -341,8 +343,8 @@ impl ResourceState {
         if free_since >= now {
             return None;
         }
-        // For each client: since when its first waiter has been due to make an attempt, and how
-        // many attempts it has made.
+        // For each client, find when its first waiter became due for an attempt and how many
+        // attempts it has made.
         let mut idle: BTreeMap<usize, (Moment, u32)> = BTreeMap::new();
         for WaitingTask { client, since } in self.waiting.values() {
             idle.entry(*client).or_insert_with(|| {
@@ -358,9 +360,9 @@ impl ResourceState {
         if notifications == Notifications::Unreliable {
             return idle.iter().find_map(|(client, (since, attempts))| {
                 let idle = now.duration_since(*since);
-                let longest = longest(*attempts);
-                (idle > longest).then(|| {
-                    format!("client {client} waits for {name} without an attempt for {idle:?}, not {longest:?}")
+                let limit = limit(*attempts);
+                (idle > limit).then(|| {
+                    format!("client {client} waited {idle:?} for {name} without an attempt (limit {limit:?})")
                 })
             });
         }
@@ -372,13 +374,13 @@ impl ResourceState {
             .max()
             .unwrap_or_default();
         let idle = now.duration_since(last_active.unwrap_or_default().max(since));
-        let longest = longest(attempts);
-        if idle > longest {
+        let limit = limit(attempts);
+        if idle > limit {
             return Some(format!(
-                "no client tries to acquire {name} for {idle:?}, not {longest:?}"
+                "no client tried to acquire {name} for {idle:?} (limit {limit:?})"
             ));
         }
-        (attempts > MOST_ATTEMPTS)
-            .then(|| format!("no client has acquired {name} in {attempts} attempts"))
+        (attempts > MAX_ATTEMPTS)
+            .then(|| format!("no client acquired {name} in {attempts} attempts"))
     }
 }

@@ -1,6 +1,6 @@
-//! The longest time that can pass between two attempts while a resource is free. It follows from
-//! the rules of waiting ([`WaitPlan`](redlock_core::rules::WaitPlan)) and from the settings of the
-//! scenario.
+//! Computes an upper bound on the time between attempts while a resource is free. The bound is
+//! derived from the waiting rules ([`WaitPlan`](redlock_core::rules::WaitPlan)) and the scenario's
+//! settings.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use super::settings::{MS, Notifications, SECOND, WaitSettings};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MaxWait {
-    /// The part of the limit that does not depend on failed attempts or cut subscriptions.
+    /// The part of the bound that doesn't depend on failed attempts or subscription disconnects.
     base: Duration,
     /// The largest round-trip time that a client may have measured.
     measured_round_trip: Duration,
-    /// The time that a subscription takes.
+    /// How long it takes to subscribe.
     round_trip: Duration,
-    /// With unreliable notifications, the time starts when the last key expires.
+    /// With unreliable notifications, the wait is measured from when the last key expires.
     pub(super) notifications: Notifications,
 }
 
 impl MaxWait {
-    /// The limit while faults occur.
-    pub(super) fn of(settings: &WaitSettings) -> Self {
+    /// Returns the bound that applies while faults are being injected.
+    pub(super) fn during_faults(settings: &WaitSettings) -> Self {
         match settings.notifications {
             Notifications::Reliable => Self::with_notifications(
                 settings,
@@ -33,19 +33,19 @@ impl MaxWait {
         }
     }
 
-    /// The limit after all faults have ended.
+    /// Returns the bound that applies once all faults are healed.
     pub(super) fn after_faults(settings: &WaitSettings) -> Self {
         let latency = redlock_testkit::Network::default().max_latency;
         Self::with_notifications(settings, latency, settings.node_timeout)
     }
 
-    /// The longest time from a release, or from any client's last attempt, until some client makes
-    /// the next attempt. It is the sum of:
+    /// Returns the maximum time from a release, or any client's last attempt, until some client
+    /// retries. This is the sum of:
     ///
     /// 1. the release and its notification;
-    /// 2. an attempt that has already begun, its cleanup, and the first subscription of its client;
-    /// 3. a round trip for the notifications of the other nodes, and a random one for a waiter
-    ///    without a ticket.
+    /// 2. an in-flight attempt, its cleanup, and that client's first subscription;
+    /// 3. a round trip for the other nodes' notifications, plus up to one more as jitter for a
+    ///    waiter without a ticket.
     fn with_notifications(
         settings: &WaitSettings,
         latency: Duration,
@@ -58,8 +58,8 @@ impl MaxWait {
             Notifications::Unreliable => node_timeout.max(MS),
         };
         let notified = round_trip + measured_round_trip * 2;
-        let begun_attempt = round_trip * 3;
-        let base = notified + begun_attempt + MS * 2;
+        let in_flight_attempt = round_trip * 3;
+        let base = notified + in_flight_attempt + MS * 2;
         Self {
             base,
             measured_round_trip,
@@ -68,36 +68,36 @@ impl MaxWait {
         }
     }
 
-    /// The longest time from the expiry of the last key, or from a client's last attempt, until
-    /// that client makes its next attempt. It is the sum of:
+    /// Returns the maximum time from the last key's expiry, or a client's last attempt, until that
+    /// client retries. This is the sum of:
     ///
-    /// * four node timeouts: for an attempt that has already begun, its cleanup, a subscription
-    ///   without an answer, and the release of another task in the same process;
+    /// * four node timeouts, one each for an in-flight attempt, its cleanup, a subscription that
+    ///   gets no response, and a release by another task in the same process;
     /// * the latency of the reply that reports the key's remaining TTL, plus clock drift;
-    /// * a pause of the retry policy, for attempts that too few nodes answer.
+    /// * one retry delay, for attempts that fail to reach a quorum.
     fn without_notifications(settings: &WaitSettings) -> Self {
         let latency = settings.network.max_latency.max(settings.network.max_spike);
-        let clocks = settings.ttl.mul_f64(0.02);
-        let pause = settings.longest_pause;
-        // Nodes round remaining times to milliseconds.
-        let base = settings.node_timeout * 4 + latency + clocks + pause + MS * 4;
+        let drift = settings.ttl.mul_f64(0.02);
+        let delay = settings.max_retry_delay;
+        // Nodes round the remaining TTL to whole milliseconds.
+        let base = settings.node_timeout * 4 + latency + drift + delay + MS * 4;
         Self {
             base,
             measured_round_trip: settings.node_timeout,
-            // This limit does not depend on the time to resubscribe.
+            // This bound doesn't depend on how long it takes to resubscribe.
             round_trip: Duration::ZERO,
             notifications: Notifications::Unreliable,
         }
     }
 
-    /// The limit after this many failed attempts and these subscription cuts. The pause doubles
-    /// after each split vote.
-    pub(super) fn after(&self, attempts: u32, cuts: &SubscriptionCuts) -> Duration {
+    /// Returns the bound after the given failed attempts and subscription disconnects. The backoff
+    /// doubles after each split vote.
+    pub(super) fn after(&self, attempts: u32, disconnects: &Disconnects) -> Duration {
         let split_vote = (self.measured_round_trip * 4)
             .saturating_mul(1 << attempts.min(16))
-            .min(LONGEST_SPLIT_VOTE_PAUSE);
+            .min(MAX_SPLIT_VOTE_BACKOFF);
         let reconnect = match self.notifications {
-            Notifications::Reliable => cuts.pause(),
+            Notifications::Reliable => disconnects.delay(),
             Notifications::Unreliable => Duration::ZERO,
         };
         let limit = self.base
@@ -116,37 +116,37 @@ impl MaxWait {
     }
 }
 
-/// How often subscriptions were cut in a row.
+/// Counts consecutive subscription disconnects.
 ///
-/// A client reconnects within 20 ms. This pause doubles for each subscription in a row that has
-/// lasted less than a second. That can include the first one, which began with the wait.
+/// A client reconnects within 20 ms, and that delay doubles for each consecutive subscription that
+/// lasted less than a second. This can include the initial subscription, made when the wait began.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct SubscriptionCuts {
+pub(super) struct Disconnects {
     count: u32,
     last: Moment,
 }
 
-impl SubscriptionCuts {
+impl Disconnects {
     pub(super) fn add(&mut self, now: Moment) {
-        // The client may have reconnected at any time during the pause.
-        let was_stable = now.duration_since(self.last) > self.pause() + STABLE;
+        // The client may have reconnected at any point during the backoff.
+        let was_stable = now.duration_since(self.last) > self.delay() + STABLE_AFTER;
         self.count = if was_stable { 1 } else { self.count + 1 };
         self.last = now;
     }
 
-    fn pause(&self) -> Duration {
+    fn delay(&self) -> Duration {
         match self.count.checked_sub(1) {
-            Some(doublings) => RECONNECT * (1 << doublings.min(16)),
+            Some(doublings) => INITIAL_RECONNECT_DELAY * (1 << doublings.min(16)),
             None => Duration::ZERO,
         }
     }
 }
 
-const LONGEST_SPLIT_VOTE_PAUSE: Duration = Duration::from_millis(500);
-/// The first pause before a client reconnects its subscriptions.
-const RECONNECT: Duration = Duration::from_millis(20);
+const MAX_SPLIT_VOTE_BACKOFF: Duration = Duration::from_millis(500);
+/// The initial delay before a client reconnects its subscriptions.
+const INITIAL_RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// A connection that lasts this long resets the reconnect backoff. Includes the time to subscribe.
-const STABLE: Duration = Duration::from_millis(1100);
+const STABLE_AFTER: Duration = Duration::from_millis(1100);
 /// One of the competing clients must acquire the lock within this many attempts.
-pub(super) const MOST_ATTEMPTS: u32 = 100;
-pub(super) const ENOUGH_FOR_ALL: Duration = SECOND.saturating_mul(300);
+pub(super) const MAX_ATTEMPTS: u32 = 100;
+pub(super) const LIVENESS_TIMEOUT: Duration = SECOND.saturating_mul(300);

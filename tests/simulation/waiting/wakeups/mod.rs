@@ -1,5 +1,5 @@
-//! Many tasks wait for a lock, in several clients. Holders release, drop, forget or lose it, and
-//! notifications can be lost.
+//! Verifies in the simulator that waiters never miss a wakeup. Tasks in multiple clients contend
+//! for a lock while holders release, drop, leak or lose it, and notifications may be dropped.
 
 mod invariants;
 mod max_wait;
@@ -29,10 +29,11 @@ use self::{
 };
 use crate::harness::{Checks, Intercepted, Recorder, Scenario, clock_rate, index, seed_count};
 
-/// Waiting tasks must acquire the lock at most some round trips after it is free, even if
-/// notifications are lost. No task may wait for longer than its timeout.
+/// A waiter must acquire the lock within a bounded time after it becomes free, even if
+/// notifications are lost, and no task may overrun its timeout. Tasks in the same client are served
+/// in FIFO order.
 #[test]
-fn waiters_acquire_in_time_and_in_order() {
+fn waiters_acquire_promptly_and_in_local_fifo_order() {
     let scenario = Scenario {
         workload: run,
         faults: WaitSettings::draw,
@@ -40,7 +41,7 @@ fn waiters_acquire_in_time_and_in_order() {
     };
     scenario
         .run(seed_count(2_500, 10_000))
-        .expect_events(&EXPECTED_EVENTS);
+        .assert_saw_all(&EXPECTED_EVENTS);
 }
 
 struct WaitRun {
@@ -48,10 +49,10 @@ struct WaitRun {
     settings: Arc<WaitSettings>,
     cluster: SimCluster,
     waiters: Vec<Waiter>,
-    /// The links of each client.
+    /// Each client's links to the nodes.
     links: Vec<Vec<SimLink>>,
     invariants: Arc<WaitInvariants>,
-    faults_are_over: Arc<Mutex<bool>>,
+    faults_healed: Arc<Mutex<bool>>,
 }
 
 pub(crate) fn run(recorder: &Recorder, draw: fn(&SimRandom) -> WaitSettings) {
@@ -68,7 +69,7 @@ pub(crate) fn run(recorder: &Recorder, draw: fn(&SimRandom) -> WaitSettings) {
     });
     for waiter in &run.waiters {
         // Break the reference cycle between these guards and the simulation.
-        let forgotten = std::mem::take(&mut *waiter.forgotten.lock().expect("no user panics"));
+        let forgotten = std::mem::take(&mut *waiter.forgotten.lock().expect("mutex poisoned"));
         drop(forgotten);
     }
 }
@@ -88,7 +89,7 @@ impl WaitRun {
         sim.after_each_step(move || hook.check());
         let resources: Arc<[Resource]> = ["a", "b"][..settings.resources]
             .iter()
-            .map(|name| Resource::new(*name).expect("a name"))
+            .map(|name| Resource::new(*name).expect("valid resource name"))
             .collect();
         let mut waiters = Vec::new();
         let mut all_links = Vec::new();
@@ -123,7 +124,7 @@ impl WaitRun {
                 .runtime(client.to_runtime())
                 .random(Arc::new(SimRandom::new(random.next_u64())))
                 .build()
-                .expect("the settings are valid");
+                .expect("valid settings");
             waiters.push(Waiter {
                 sim: sim.clone(),
                 client,
@@ -136,7 +137,7 @@ impl WaitRun {
                 forgotten: Arc::default(),
             });
         }
-        let faults_are_over = Arc::default();
+        let faults_healed = Arc::default();
         let run = Self {
             sim,
             settings,
@@ -144,7 +145,7 @@ impl WaitRun {
             waiters,
             links: all_links,
             invariants,
-            faults_are_over,
+            faults_healed,
         };
         run.schedule_faults();
         run
@@ -152,7 +153,7 @@ impl WaitRun {
 
     fn schedule_faults(&self) {
         let random = self.sim.random();
-        for fault in 0..self.settings.cuts + self.settings.faults {
+        for fault in 0..self.settings.disconnects + self.settings.faults {
             let start = self
                 .sim
                 .now()
@@ -162,24 +163,24 @@ impl WaitRun {
             let node = self.cluster.nodes()[index(random, self.settings.nodes)].clone();
             let number = index(random, self.settings.clients);
             let link = self.links[number][index(random, self.settings.nodes)].clone();
-            let over = Arc::clone(&self.faults_are_over);
+            let healed = Arc::clone(&self.faults_healed);
             let at = |moment, fault: Box<dyn FnOnce() + Send>| {
                 self.sim.at(moment, move || {
-                    if !*over.lock().expect("no user panics") {
+                    if !*healed.lock().expect("mutex poisoned") {
                         fault();
                     }
                 });
             };
             let invariants = Arc::clone(&self.invariants);
-            if fault < self.settings.cuts {
-                // The subscriptions of all clients, of one client, or of one client to one node.
+            if fault < self.settings.disconnects {
+                // Close the subscriptions of every client, a single client or a single link.
                 let cut = match random.below(3) {
                     0 => self.links.concat(),
                     1 => self.links[number].clone(),
                     _ => vec![link],
                 };
                 let cut = move || {
-                    invariants.subscriptions_cut();
+                    invariants.subscriptions_closed();
                     cut.iter().for_each(SimLink::close_subscriptions);
                 };
                 at(start, Box::new(cut));
@@ -197,9 +198,9 @@ impl WaitRun {
                     self.sim.at(end, move || hung.resume());
                 }
                 2 => {
-                    let broken = link.clone();
+                    let partitioned = link.clone();
                     at(start, Box::new(move || link.partition()));
-                    self.sim.at(end, move || broken.heal());
+                    self.sim.at(end, move || partitioned.heal());
                 }
                 _ => {
                     let sim = self.sim.clone();
@@ -217,7 +218,7 @@ impl WaitRun {
     async fn run_to_end(&self) {
         self.for_each_task(|waiter: Waiter| async move { waiter.work().await })
             .await;
-        *self.faults_are_over.lock().expect("no user panics") = true;
+        *self.faults_healed.lock().expect("mutex poisoned") = true;
         self.settle("after the faults").await;
         self.cluster.heal();
         self.links.iter().flatten().for_each(SimLink::heal);
@@ -228,48 +229,52 @@ impl WaitRun {
         self.settle("at the end").await;
     }
 
-    /// Runs `work` for each task of each client at the same time.
+    /// Runs `work` concurrently for every task in every client.
     async fn for_each_task<F>(&self, work: impl Fn(Waiter) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let mut ends = Vec::new();
+        let mut completions = Vec::new();
         for waiter in self
             .waiters
             .iter()
             .flat_map(|waiter| vec![waiter; self.settings.tasks])
         {
-            let (end, ended) = oneshot::channel::<()>();
+            let (done_tx, done_rx) = oneshot::channel::<()>();
             let work = work(waiter.clone());
             let task = async move {
                 work.await;
-                drop(end);
+                drop(done_tx);
             };
-            waiter.client.spawn(task).expect("the simulation runs");
-            ends.push(ended);
+            waiter
+                .client
+                .spawn(task)
+                .expect("the simulation should be running");
+            completions.push(done_rx);
         }
-        join_all(ends).await;
+        join_all(completions).await;
     }
 
-    /// Waits for the cleanup of all clients, and checks that no subscription and no key is left.
+    /// Waits for every client to finish cleaning up, then asserts that no subscriptions or keys
+    /// remain.
     async fn settle(&self, when: &str) {
         for waiter in &self.waiters {
             assert!(waiter.redlock.flush(FLUSH_TIMEOUT).await);
         }
         let network = &self.settings.network;
-        let mut pause = network.max_latency.max(network.max_spike) * 2;
+        let mut delay = network.max_latency.max(network.max_spike) * 2;
         if self.settings.notifications == Notifications::Unreliable {
-            // Wait for the expiry of keys that cleanup did not know about.
-            pause += self.settings.ttl * 3;
+            // Let any keys that the cleanup didn't know about expire.
+            delay += self.settings.ttl * 3;
         }
         self.sim
-            .sleep(pause + pause / 20 + Duration::from_millis(5))
+            .sleep(delay + delay / 20 + Duration::from_millis(5))
             .await;
-        self.invariants.expect_nothing_left(when);
+        self.invariants.assert_no_leftovers(when);
     }
 }
 
-/// Events that must occur in the simulation of waiting tasks.
+/// Events that must occur at least once in a thousand seeds.
 const EXPECTED_EVENTS: [&str; 10] = [
     "acquired",
     "cancelled",

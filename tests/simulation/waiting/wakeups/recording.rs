@@ -1,3 +1,5 @@
+//! Provides hooks that report each client's attempts to the invariant checker.
+
 use std::{fmt, sync::Arc};
 
 use redlock_core::{Event, LockNode, NodeError, Observer, Operation, Reply, Request};
@@ -6,11 +8,10 @@ use redlock_testkit::SimLink;
 use super::invariants::WaitInvariants;
 use crate::harness::Interceptor;
 
-/// Reports the acquires of a client to the invariants.
+/// Reports a client's acquire requests to the invariant checker.
 pub(super) struct RecordAttempts {
     pub(super) client: usize,
-    /// Whether this is the first node. Each attempt goes to all nodes, so only the first reports
-    /// it.
+    /// Whether this is the first node. Attempts go to every node, so only the first reports them.
     pub(super) is_first: bool,
     pub(super) invariants: Arc<WaitInvariants>,
 }
@@ -24,7 +25,7 @@ impl Interceptor for RecordAttempts {
     }
 }
 
-/// Reports the results of a client's attempts to the invariants.
+/// Reports the outcome of each attempt to the invariant checker.
 pub(super) struct RecordingObserver {
     pub(super) client: usize,
     pub(super) invariants: Arc<WaitInvariants>,

@@ -1,3 +1,5 @@
+//! Generates random settings for the wakeup scenario.
+
 use std::time::Duration;
 
 use redlock_core::Retry;
@@ -5,42 +7,42 @@ use redlock_testkit::{Network, SimRandom};
 
 use crate::harness::{CLOCK_ERROR, index, up_to};
 
-/// The settings of one run, drawn from its seed.
+/// The settings for one run, derived from its seed.
 #[derive(Clone, Debug)]
 pub(crate) struct WaitSettings {
     pub(crate) nodes: usize,
     pub(crate) clients: usize,
-    /// The number of tasks in each client. They share its redlock.
+    /// The number of tasks that share each client's `Redlock`.
     pub(crate) tasks: usize,
     pub(crate) resources: usize,
     pub(crate) ttl: Duration,
     pub(crate) node_timeout: Duration,
     pub(crate) retry: Retry,
-    /// The longest pause of the retry policy.
-    pub(crate) longest_pause: Duration,
+    /// The retry policy's maximum delay.
+    pub(crate) max_retry_delay: Duration,
     pub(crate) network: Network,
-    /// How much faster or slower than true time clocks can run.
+    /// The maximum clock drift rate, in either direction.
     pub(crate) clock_error: f64,
     pub(crate) notifications: Notifications,
-    /// How often subscriptions are cut.
-    pub(crate) cuts: u64,
+    /// The number of subscription disconnects.
+    pub(crate) disconnects: u64,
     /// The number of other faults.
     pub(crate) faults: u64,
-    /// How long faults occur.
+    /// How long faults are injected for.
     pub(crate) horizon: Duration,
-    /// The probability that a task cancels its acquire.
-    pub(crate) cancels: f64,
-    /// Whether waiters take tickets.
+    /// The probability that a task cancels its call.
+    pub(crate) cancel_chance: f64,
+    /// Whether waiters join the queue instead of racing.
     pub(crate) queues: bool,
 }
 
 /// Whether waiting tasks can rely on notifications.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Notifications {
-    /// Requests, replies and nodes do not fail. Notifications are only lost if a subscription is
-    /// cut.
+    /// Requests, replies and nodes never fail. Notifications are only lost when a subscription
+    /// disconnects.
     Reliable,
-    /// Everything can fail.
+    /// Anything can fail.
     Unreliable,
 }
 
@@ -53,18 +55,17 @@ impl WaitSettings {
             Notifications::Unreliable
         };
         let ttl = match notifications {
-            // Long enough that no lock expires, and no task suspects the one ahead of it of having
-            // stalled.
+            // Long enough that no lock expires and no task assumes the one ahead of it has stalled.
             Notifications::Reliable => random.between(SECOND * 10, SECOND * 30),
             Notifications::Unreliable => random.between(MS * 200, SECOND * 10),
         };
-        let longest = random.between(MS / 50, MS * 5);
-        let node_timeout = random.between(longest * 4 + MS * 10, ttl / 4);
-        let longest_pause = random.between(MS * 20, ttl / 2);
+        let latency = random.between(MS / 50, MS * 5);
+        let node_timeout = random.between(latency * 4 + MS * 10, ttl / 4);
+        let max_retry_delay = random.between(MS * 20, ttl / 2);
         let retry = if random.chance(0.5) {
-            Retry::fixed(longest_pause)
+            Retry::fixed(max_retry_delay)
         } else {
-            Retry::exponential(longest_pause / 20, longest_pause).expect("the shorter one first")
+            Retry::exponential(max_retry_delay / 20, max_retry_delay).expect("valid backoff range")
         };
         Self {
             nodes: 1 + index(random, 5),
@@ -74,22 +75,22 @@ impl WaitSettings {
             ttl,
             node_timeout,
             retry,
-            longest_pause,
+            max_retry_delay,
             network: if is_reliable {
-                reliable_network(random, longest)
+                reliable_network(random, latency)
             } else {
-                unreliable_network(random, longest, ttl)
+                unreliable_network(random, latency, ttl)
             },
             clock_error: if random.chance(0.5) { 0.0 } else { CLOCK_ERROR },
             notifications,
-            cuts: if random.chance(0.5) {
+            disconnects: if random.chance(0.5) {
                 0
             } else {
                 random.below(8)
             },
             faults: if is_reliable { 0 } else { random.below(5) },
-            horizon: if is_reliable { longest * 400 } else { ttl },
-            cancels: if random.chance(0.3) { 0.0 } else { 0.3 },
+            horizon: if is_reliable { latency * 400 } else { ttl },
+            cancel_chance: if random.chance(0.3) { 0.0 } else { 0.3 },
             queues: random.chance(0.75),
         }
     }
@@ -99,30 +100,30 @@ impl WaitSettings {
     }
 }
 
-fn reliable_network(random: &SimRandom, longest: Duration) -> Network {
+fn reliable_network(random: &SimRandom, latency: Duration) -> Network {
     Network {
-        min_latency: longest / up_to(random, 10),
-        max_latency: longest,
+        min_latency: latency / up_to(random, 10),
+        max_latency: latency,
         connections: 1 + index(random, 3),
-        duplicate_notification: zero_or_often(random),
+        duplicate_notification: fault_probability(random),
         ..Network::default()
     }
 }
 
-fn unreliable_network(random: &SimRandom, longest: Duration, ttl: Duration) -> Network {
+fn unreliable_network(random: &SimRandom, latency: Duration, ttl: Duration) -> Network {
     Network {
         drop_notification: [0.0, 0.3, 1.0][index(random, 3)],
-        close_subscriptions: zero_or_often(random),
-        drop_request: zero_or_often(random) / 2.0,
-        drop_reply: zero_or_often(random) / 2.0,
-        blackhole: zero_or_often(random),
-        spikes: zero_or_often(random),
-        max_spike: longest.max(ttl / 8),
-        ..reliable_network(random, longest)
+        close_subscriptions: fault_probability(random),
+        drop_request: fault_probability(random) / 2.0,
+        drop_reply: fault_probability(random) / 2.0,
+        blackhole: fault_probability(random),
+        spikes: fault_probability(random),
+        max_spike: latency.max(ttl / 8),
+        ..reliable_network(random, latency)
     }
 }
 
-fn zero_or_often(random: &SimRandom) -> f64 {
+fn fault_probability(random: &SimRandom) -> f64 {
     if random.chance(0.5) { 0.0 } else { 0.2 }
 }
 

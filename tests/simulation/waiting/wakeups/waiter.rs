@@ -1,3 +1,5 @@
+//! Provides the workload that each waiting task runs.
+
 use std::{
     future::{Future, poll_fn},
     pin::pin,
@@ -12,12 +14,12 @@ use redlock_testkit::{SimClient, SimRandom, SimRuntime};
 
 use super::{
     invariants::WaitInvariants,
-    max_wait::ENOUGH_FOR_ALL,
+    max_wait::LIVENESS_TIMEOUT,
     settings::{MS, Notifications, WaitSettings},
 };
 use crate::harness::{Kind, Recorder, index};
 
-/// The tasks of one client, which acquire locks that others hold.
+/// A client whose tasks contend for the locks.
 #[derive(Clone)]
 pub(super) struct Waiter {
     pub(super) sim: SimRuntime,
@@ -28,11 +30,11 @@ pub(super) struct Waiter {
     pub(super) settings: Arc<WaitSettings>,
     pub(super) invariants: Arc<WaitInvariants>,
     pub(super) recorder: Recorder,
-    /// Guards that are not dropped before the end of the run.
+    /// Guards that are leaked until the end of the run.
     pub(super) forgotten: Arc<Mutex<Vec<Guard>>>,
 }
 
-/// A task that waits. Dropping this reports to the invariants that it has stopped.
+/// An RAII guard that tells the invariant checker when a task stops waiting.
 struct QueueEntry<'a> {
     waiter: &'a Waiter,
     resource: &'a Resource,
@@ -46,10 +48,10 @@ impl Drop for QueueEntry<'_> {
 }
 
 impl Waiter {
-    /// Acquires and releases some locks, while faults occur.
+    /// Acquires and releases random locks while faults are being injected.
     pub(super) async fn work(&self) {
         for _ in 0..OPERATIONS {
-            self.sleep(self.pause()).await;
+            self.sleep(self.random_delay()).await;
             let resource = self.resources[index(self.random(), self.resources.len())].clone();
             let renewal = if self.random().chance(0.5) {
                 Renewal::off()
@@ -64,7 +66,7 @@ impl Waiter {
         }
     }
 
-    /// Acquires each lock after all faults have ended.
+    /// Acquires every lock in turn once all faults are healed.
     pub(super) async fn acquire_each(&self) {
         for resource in &*self.resources {
             let lock = self
@@ -72,7 +74,7 @@ impl Waiter {
                 .lock(resource)
                 .retry(Retry::default().unlimited());
             match self
-                .wait(resource, lock.timeout(ENOUGH_FOR_ALL).into_future())
+                .wait(resource, lock.timeout(LIVENESS_TIMEOUT).into_future())
                 .await
             {
                 Ok((task, guard)) => {
@@ -91,11 +93,12 @@ impl Waiter {
         }
     }
 
-    /// Acquires with or without a timeout, and checks that the timeout is observed.
+    /// Acquires the lock with or without a timeout, and records a violation if the call overruns
+    /// it.
     async fn acquire(&self, lock: &Lock, resource: &Resource) -> Option<(u64, Guard)> {
         if self.random().chance(0.15) {
             return self
-                .may_cancel(self.wait(resource, lock.clone().into_future()))
+                .maybe_cancel(self.wait(resource, lock.clone().into_future()))
                 .await;
         }
         let timeout = if self.random().chance(0.5) {
@@ -103,8 +106,8 @@ impl Waiter {
         } else {
             self.settings.ttl * 4
         };
-        self.may_cancel(async {
-            // Freezes are measured in true time, but the timeout on the client's clock.
+        self.maybe_cancel(async {
+            // Freezes are measured in true time, whereas the timeout runs on the client's clock.
             let start = self.sim.now();
             let true_timeout = self
                 .client
@@ -113,13 +116,13 @@ impl Waiter {
             let result = self
                 .wait(resource, lock.clone().timeout(timeout).into_future())
                 .await;
-            let took = self.sim.now().duration_since(start);
+            let elapsed = self.sim.now().duration_since(start);
             let frozen = self.invariants.frozen_since(self.number, start);
-            if took > true_timeout + MS + frozen {
+            if elapsed > true_timeout + MS + frozen {
                 let number = self.number;
                 self.recorder.fail(
                     Kind::Overdue,
-                    format!("client {number} waited for {took:?}, not {true_timeout:?}"),
+                    format!("client {number} waited {elapsed:?} (timeout {true_timeout:?})"),
                 );
             }
             result
@@ -127,16 +130,16 @@ impl Waiter {
         .await
     }
 
-    /// Returns `None` if the acquire has failed or was cancelled.
-    async fn may_cancel(
+    /// Runs `acquire`, sometimes cancelling it. Returns `None` if it fails or is cancelled.
+    async fn maybe_cancel(
         &self,
         acquire: impl Future<Output = Result<(u64, Guard), Error>>,
     ) -> Option<(u64, Guard)> {
-        if !self.random().chance(self.settings.cancels) {
+        if !self.random().chance(self.settings.cancel_chance) {
             return self.count_result(acquire.await);
         }
         if self.random().chance(0.3) {
-            // Cancels the acquire when it is woken, for example by a notification.
+            // Cancel the call just as it's woken, for example by a notification.
             let mut polls = 1 + self.random().below(4);
             let mut acquire = pin!(acquire);
             let result = poll_fn(|cx| match polls {
@@ -152,7 +155,7 @@ impl Waiter {
             }
             return result.and_then(|result| self.count_result(result));
         }
-        let timer = pin!(self.client.sleep(self.pause() * 3));
+        let timer = pin!(self.client.sleep(self.random_delay() * 3));
         match select(pin!(acquire), timer).await {
             Either::Left((result, _)) => self.count_result(result),
             Either::Right(_) => {
@@ -169,13 +172,13 @@ impl Waiter {
             Err(Error::Contended(_)) => "contended",
             Err(Error::Unavailable(_)) => "unavailable",
             Err(Error::TooSlow(_)) => "too slow",
-            Err(other) => panic!("the settings are valid, but the error was: {other}"),
+            Err(other) => panic!("unexpected error with valid settings: {other}"),
         });
         result.ok()
     }
 
-    /// Runs an acquire, and reports to the invariants that a task waits. Returns the number of the
-    /// task.
+    /// Runs `acquire` and reports the wait to the invariant checker. Returns the task's number and
+    /// the guard.
     async fn wait(
         &self,
         resource: &Resource,
@@ -184,7 +187,7 @@ impl Waiter {
         let mut entry = None;
         let mut acquire = pin!(acquire);
         let guard = poll_fn(|cx| {
-            // A task enters the queue at its first poll.
+            // A task joins the queue when it's first polled.
             entry.get_or_insert_with(|| {
                 let task = self.invariants.wait_started(self.number, resource);
                 QueueEntry {
@@ -204,7 +207,7 @@ impl Waiter {
     async fn hold(&self, task: u64, guard: Guard, renewal: Renewal) {
         let resource = guard.resource().clone();
         let token = guard.token().clone();
-        self.sleep(self.pause()).await;
+        self.sleep(self.random_delay()).await;
         let hold_ended = || self.invariants.hold_ended(task, &resource, &token);
         match self.random().below(12) {
             0..5 => {
@@ -247,15 +250,15 @@ impl Waiter {
         }
     }
 
-    /// Usually a few message latencies, and sometimes much longer.
-    fn pause(&self) -> Duration {
-        let messages = self.settings.network.max_latency * 6;
-        let longest = if self.random().chance(0.8) {
-            messages
+    /// Returns a random delay, usually a few message latencies but occasionally much longer.
+    fn random_delay(&self) -> Duration {
+        let typical_max = self.settings.network.max_latency * 6;
+        let max = if self.random().chance(0.8) {
+            typical_max
         } else {
-            messages.max(self.settings.ttl / 20)
+            typical_max.max(self.settings.ttl / 20)
         };
-        self.random().between(Duration::ZERO, longest)
+        self.random().between(Duration::ZERO, max)
     }
 
     async fn sleep(&self, duration: Duration) {
@@ -277,5 +280,5 @@ impl Waiter {
     }
 }
 
-/// The number of locks that a task acquires in one run.
+/// How many times each task tries to acquire a lock in one run.
 const OPERATIONS: usize = 4;

@@ -1,3 +1,5 @@
+//! The proxy's fault modes and traffic counters.
+
 use std::{num::NonZeroU32, time::Duration};
 
 /// The direction of data through a [`Proxy`](super::Proxy).
@@ -20,21 +22,21 @@ pub enum Flow {
     Hold,
     /// Bytes are discarded. The connection stays open until the flow changes, and is then closed.
     ///
-    /// If requests are lost, the server seems to accept connections and never answer.
+    /// Dropping requests makes the server appear to accept connections but never respond.
     Drop,
     /// This many bytes are forwarded, and then the connection is closed, for example in the middle
     /// of a reply.
     ///
-    /// This happens to one connection. Then the flow is [`Pass`](Self::Pass) again.
+    /// Only one connection is affected, after which the flow reverts to [`Pass`](Self::Pass).
     CutAfter(usize),
-    /// Bytes are forwarded after this delay. Bytes that arrive in the meantime start their own
-    /// delay afterwards.
+    /// Bytes are forwarded after this delay. For bytes that arrive in the meantime, the delay only
+    /// starts once the previous one has elapsed.
     Delay(Duration),
-    /// Each connection forwards single bytes at this rate per second.
+    /// Each connection forwards one byte at a time, at this many bytes per second.
     Throttle(NonZeroU32),
 }
 
-/// What a [`Proxy`](super::Proxy) has received since its start.
+/// A [`Proxy`](super::Proxy)'s cumulative traffic counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Traffic {
@@ -46,21 +48,21 @@ pub struct Traffic {
     pub connections: u64,
 }
 
-/// The number of bytes in one direction.
+/// Byte counts for one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Count {
     /// Bytes that the proxy has received.
     pub arrived: u64,
-    /// Bytes that the proxy has forwarded. The count is updated afterwards, so a reply may arrive
+    /// Bytes that the proxy has forwarded. This is updated after the write, so a reply may arrive
     /// before its request is counted.
     pub passed: u64,
-    /// Bytes that were [lost](Flow::Drop).
+    /// Bytes that were [dropped](Flow::Drop).
     pub lost: u64,
 }
 
 impl Traffic {
-    /// The bytes in this direction.
+    /// Returns the byte counts for `direction`.
     #[must_use]
     pub const fn of(&self, direction: Direction) -> Count {
         match direction {
@@ -69,7 +71,7 @@ impl Traffic {
         }
     }
 
-    pub(super) const fn of_mut(&mut self, direction: Direction) -> &mut Count {
+    pub(super) const fn count_mut(&mut self, direction: Direction) -> &mut Count {
         match direction {
             Direction::Requests => &mut self.requests,
             Direction::Replies => &mut self.replies,

@@ -13,7 +13,7 @@ use super::{
     state::{ForwardStep, ProxyState},
 };
 
-/// Accepts connections until the proxy refuses them.
+/// Accepts connections until the proxy is told to refuse them.
 pub(super) fn accept(listener: &TcpListener, state: &Arc<ProxyState>) {
     for client in listener.incoming() {
         if state.is_closed() {
@@ -27,7 +27,7 @@ pub(super) fn accept(listener: &TcpListener, state: &Arc<ProxyState>) {
                 // If the server is unreachable, this closes the connection.
                 let _ = connect(client, state);
             }
-            // For example, there may be no free file descriptor.
+            // The process may have run out of file descriptors, for example.
             Err(_) => thread::sleep(Duration::from_millis(5)),
         }
     }
@@ -57,7 +57,7 @@ fn connect(client: TcpStream, state: &Arc<ProxyState>) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Forwards bytes in one direction until the connection ends.
+/// Forwards bytes in one direction until the connection closes.
 fn forward(
     state: &ProxyState,
     id: u64,
@@ -89,9 +89,9 @@ fn forward(
             }
         }
     }
-    // The other side must notice the end of the connection too.
+    // Propagate the EOF to the other side.
     let _ = to.shutdown(Shutdown::Write);
 }
 
-/// Long enough to reach a local server on a busy machine.
+/// Long enough to reach a local server on a loaded machine.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);

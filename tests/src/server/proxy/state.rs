@@ -1,4 +1,4 @@
-//! The state that the test and the threads of a proxy share.
+//! State shared between the test and the proxy's threads.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ pub(super) struct ProxyState {
 
 struct Inner {
     target: SocketAddr,
-    /// For each direction, the common flow of all connections.
+    /// The default flow in each direction.
     flows: [Flow; 2],
     armed: Option<ArmedFlow>,
     traffic: Traffic,
@@ -26,30 +26,30 @@ struct Inner {
     closed: bool,
 }
 
-/// A flow that begins when a request with these bytes arrives.
+/// A flow that takes effect when a request containing `bytes` arrives.
 struct ArmedFlow {
     bytes: Vec<u8>,
     direction: Direction,
     flow: Flow,
 }
 
-/// The connections to a client and to the server.
+/// The client and server sides of a proxied connection.
 struct ConnectionPair {
     client: TcpStream,
     server: TcpStream,
-    /// The number of its threads that have not ended.
+    /// The number of forwarding threads still running.
     threads: u8,
-    /// For each direction, a flow that a request on this connection has started.
-    own_flows: [Option<Flow>; 2],
-    /// Whether bytes were lost, for each direction.
+    /// The flow in each direction, if a request on this connection has triggered an override.
+    flow_overrides: [Option<Flow>; 2],
+    /// Whether bytes have been dropped in each direction.
     has_lost: [bool; 2],
     /// Whether requests on this connection are held back.
     frozen: bool,
 }
 
-/// What a thread must do with the bytes that it has read.
+/// What a forwarding thread should do with the bytes it has read.
 pub(super) enum ForwardStep {
-    /// Forward this many bytes, and then possibly close the connection.
+    /// Forward `count` bytes, then close the connection if `cut` is set.
     Pass {
         count: usize,
         cut: bool,
@@ -68,27 +68,27 @@ impl ConnectionPair {
 }
 
 impl Inner {
-    /// The flow of one connection. Its own comes before the common one.
-    fn flow_of(&mut self, id: u64, direction: Direction) -> &mut Flow {
+    /// Returns the connection's flow override, or the default flow if it has none.
+    fn flow_mut(&mut self, id: u64, direction: Direction) -> &mut Flow {
         let pair = self.connections.get_mut(&id);
-        let own = pair.and_then(|pair| pair.own_flows[direction as usize].as_mut());
+        let own = pair.and_then(|pair| pair.flow_overrides[direction as usize].as_mut());
         own.unwrap_or(&mut self.flows[direction as usize])
     }
 
     fn set(&mut self, direction: Direction, flow: Flow) {
         self.flows[direction as usize] = flow;
         for pair in self.connections.values_mut() {
-            pair.own_flows[direction as usize] = None;
+            pair.flow_overrides[direction as usize] = None;
         }
         if flow == Flow::Drop {
             return;
         }
         self.connections.retain(|_, pair| {
-            let ends = pair.has_lost[direction as usize];
-            if ends {
+            let should_close = pair.has_lost[direction as usize];
+            if should_close {
                 pair.cut();
             }
-            !ends
+            !should_close
         });
     }
 }
@@ -197,7 +197,7 @@ impl ProxyState {
         (!result.timed_out()).then_some(state.traffic)
     }
 
-    /// Closes all connections, and waits until their threads have ended.
+    /// Closes all connections and joins their threads.
     pub(super) fn end(&self) {
         self.cut();
         let threads = std::mem::take(&mut self.state().threads);
@@ -206,7 +206,7 @@ impl ProxyState {
         }
     }
 
-    // Called by the thread that accepts connections.
+    // Called by the listener thread.
 
     pub(super) fn close(&self, closed: bool) {
         self.change(|state| state.closed = closed);
@@ -226,7 +226,7 @@ impl ProxyState {
                 client,
                 server,
                 threads: 2,
-                own_flows: [None; 2],
+                flow_overrides: [None; 2],
                 has_lost,
                 frozen: false,
             };
@@ -242,11 +242,11 @@ impl ProxyState {
         });
     }
 
-    // Called by the threads of a connection.
+    // Called by the forwarding threads.
 
     pub(super) fn arrived(&self, id: u64, direction: Direction, bytes: &[u8]) {
         self.change(|state| {
-            state.traffic.of_mut(direction).arrived += bytes.len() as u64;
+            state.traffic.count_mut(direction).arrived += bytes.len() as u64;
             let is_trigger = |armed: &mut ArmedFlow| {
                 let length = armed.bytes.len().max(1);
                 bytes.windows(length).any(|window| window == armed.bytes)
@@ -255,13 +255,13 @@ impl ProxyState {
                 && let Some(pair) = state.connections.get_mut(&id)
                 && let Some(armed) = state.armed.take_if(is_trigger)
             {
-                pair.own_flows[armed.direction as usize] = Some(armed.flow);
+                pair.flow_overrides[armed.direction as usize] = Some(armed.flow);
             }
         });
     }
 
     pub(super) fn passed(&self, direction: Direction, count: usize) {
-        self.change(|state| state.traffic.of_mut(direction).passed += count as u64);
+        self.change(|state| state.traffic.count_mut(direction).passed += count as u64);
     }
 
     pub(super) fn cut_one(&self, id: u64) {
@@ -301,7 +301,7 @@ impl ProxyState {
             let flow = if held {
                 Flow::Hold
             } else {
-                *state.flow_of(id, direction)
+                *state.flow_mut(id, direction)
             };
             let (due, step) = match flow {
                 Flow::Pass => return all,
@@ -316,22 +316,22 @@ impl ProxyState {
                     if let Some(pair) = state.connections.get_mut(&id) {
                         pair.has_lost[direction as usize] = true;
                     }
-                    state.traffic.of_mut(direction).lost += count as u64;
+                    state.traffic.count_mut(direction).lost += count as u64;
                     self.changed.notify_all();
                     return ForwardStep::Lost;
                 }
                 Flow::CutAfter(left) if left > count => {
-                    *state.flow_of(id, direction) = Flow::CutAfter(left - count);
+                    *state.flow_mut(id, direction) = Flow::CutAfter(left - count);
                     return all;
                 }
                 Flow::CutAfter(left) => {
-                    *state.flow_of(id, direction) = Flow::Pass;
+                    *state.flow_mut(id, direction) = Flow::Pass;
                     return ForwardStep::Pass {
                         count: left,
                         cut: true,
                     };
                 }
-                Flow::Delay(by) => (since + by.min(FOREVER), all),
+                Flow::Delay(by) => (since + by.min(MAX_DELAY), all),
                 Flow::Throttle(rate) => {
                     let one = ForwardStep::Pass {
                         count: 1,
@@ -363,5 +363,5 @@ impl ProxyState {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The limit for delays. Without it, a delay of `Duration::MAX` would overflow an `Instant`.
-const FOREVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+/// Caps delays, so that `Duration::MAX` doesn't overflow an `Instant`.
+const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 60 * 60);

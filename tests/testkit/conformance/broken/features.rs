@@ -1,4 +1,4 @@
-//! Defects of optional features.
+//! Maps defects in optional features to the rules that catch them.
 
 use super::Expected;
 use crate::conformance::defect::Defect::*;
@@ -18,10 +18,7 @@ pub(super) const EXPECTED: Expected = &[
         ReleasesAlwaysNotify,
         "release_without_notify_sends_no_notification",
     ),
-    (
-        NotificationsNameAnotherTicket,
-        "release_notifies_subscribers",
-    ),
+    (NotificationsHaveWrongTicket, "release_notifies_subscribers"),
     (ChannelsIgnorePunctuation, "notifications_are_per_resource"),
     (
         OnlyTheFirstSubscriberIsNotified,
@@ -60,7 +57,7 @@ pub(super) const EXPECTED: Expected = &[
     (ClaimsKeepTheExpiry, "claim_gets_full_ttl"),
     (OnlyTheOwnerClaims, "lower_ticket_takes_over_reservation"),
     (ExpiryKeepsTheQueue, "expired_reservation_clears_queue"),
-    (LeavingDoesNothing, "leave_queue_hands_off_reservation"),
+    (LeaveQueueDoesNothing, "leave_queue_hands_off_reservation"),
     (ReleasesIgnoreTheTicket, "release_enqueues_its_ticket"),
     (
         TheNextWaiterIsNotNotified,
@@ -72,14 +69,14 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (QueuesAreShort, "full_queue_keeps_lowest_tickets"),
     (
-        TicketsForSeveralAreIgnored,
+        MultiLockTicketsAreIgnored,
         "multi_lock_ticket_joins_each_queue",
     ),
-    // Fence counters.
-    (FencesDoNotGrow, "counter_increases_with_each_holder"),
+    // Fencing counters.
+    (FencesDoNotIncrease, "counter_increases_with_each_holder"),
     (FencesAreOnlyTheClock, "counter_increases_with_each_holder"),
     (
-        RepeatedAcquireIncreasesTheFence,
+        RetriedAcquireIncreasesTheFence,
         "retried_acquire_keeps_counter",
     ),
     (
@@ -105,13 +102,13 @@ pub(super) const EXPECTED: Expected = &[
     (ListTreatsPrefixesAsPatterns, "list_filters_by_prefix"),
     (ListIncludesExpiredLocks, "list_returns_all_locks"),
     (
-        PagesBeginAtAnIndex,
+        ListPaginatesByOffset,
         "list_is_complete_despite_concurrent_changes",
     ),
     (ResetDoesNothing, "reset_deletes_lock_and_returns_token"),
     (ResetDoesNothing, "reset_clears_queue"),
     (
-        ResetReturnsAnotherToken,
+        ResetReturnsWrongToken,
         "reset_deletes_lock_and_returns_token",
     ),
     (ResetDeletesAllLocks, "reset_invalidates_old_token"),
@@ -123,15 +120,9 @@ pub(super) const EXPECTED: Expected = &[
         ShortensTtlsToTheQuarantine,
         "ttl_above_quarantine_limit_is_rejected",
     ),
-    // Several resources.
-    (
-        RefusesSeveralResources,
-        "multi_lock_acquires_every_resource",
-    ),
-    (
-        AcquiresSomeOfSeveralResources,
-        "multi_lock_acquire_is_atomic",
-    ),
+    // Multi-resource locks.
+    (RefusesMultiLocks, "multi_lock_acquires_every_resource"),
+    (MultiAcquireIsPartial, "multi_lock_acquire_is_atomic"),
     (
         AcquiresOnlyTheFirstResource,
         "multi_lock_acquires_every_resource",
@@ -158,7 +149,7 @@ pub(super) const EXPECTED: Expected = &[
         "multi_lock_release_frees_held_resources",
     ),
     (
-        ReleasesResourcesOfOtherTokens,
+        MultiReleaseIgnoresTheToken,
         "multi_lock_release_frees_held_resources",
     ),
     (ConcatenatesResourceNames, "multi_lock_names_do_not_collide"),
@@ -179,11 +170,11 @@ pub(super) const EXPECTED: Expected = &[
         "multi_lock_release_notifies_each_resource",
     ),
     (
-        IgnoresErrorsOfSomeResources,
+        IgnoresPerResourceErrors,
         "multi_lock_fails_on_unrelated_data",
     ),
     (
-        IgnoresErrorsOfSomeResources,
+        IgnoresPerResourceErrors,
         "multi_lock_fails_when_unreachable",
     ),
     (

@@ -1,12 +1,12 @@
-//! Defects in the operations that every node supports.
+//! Maps defects in the required lock operations to the rules that catch them.
 
 use super::Expected;
 use crate::conformance::defect::Defect::*;
 
 pub(super) const EXPECTED: Expected = &[
     (GrantsNothing, "acquire_grants_free_resource"),
-    (RefusesRepeatedAcquires, "retried_acquire_is_granted"),
-    (RepeatedAcquireExtends, "retried_acquire_keeps_expiry"),
+    (RefusesRetriedAcquires, "retried_acquire_is_granted"),
+    (RetriedAcquireExtends, "retried_acquire_keeps_expiry"),
     (ComparesTokenPrefixes, "acquire_refuses_held_lock"),
     (
         RefusalContainsTheRequestedTtl,
@@ -77,13 +77,13 @@ pub(super) const EXPECTED: Expected = &[
         UnreachableStoreCausesRefusals,
         "list_and_reset_fail_when_unreachable",
     ),
-    (ErrorsHaveAnotherLabel, "errors_include_label"),
+    (ErrorsHaveWrongLabel, "errors_include_label"),
     (NeedsPreparedScripts, "flushed_scripts_are_reloaded"),
     (NeverReconnects, "node_reconnects_after_disconnect"),
-    (ShowsThePassword, "credentials_are_redacted"),
+    (LeaksThePassword, "credentials_are_redacted"),
     (ChangesItsLabel, "label_is_stable"),
     (EachNodeHasItsOwnStore, "nodes_on_same_server_share_locks"),
-    (ServerIdOfTheConnection, "nodes_on_same_server_share_id"),
+    (ServerIdIsPerConnection, "nodes_on_same_server_share_id"),
     (ServerIdIsConstant, "server_ids_are_unique"),
     (
         ExecutesUnsupportedRequests,

@@ -1,4 +1,4 @@
-//! A table of `hot-lock`, `postgres` and `mysql`: clients acquire and release locks that are free.
+//! The uncontended lock comparison shared by the `hot-lock`, `postgres` and `mysql` benchmarks.
 
 use std::time::Duration;
 
@@ -6,12 +6,13 @@ use crate::{
     Failure, Settings,
     case::{Round, Setup, run_rounds},
     load::Load,
-    report::{Table, number, with_spread},
+    report::{Table, number, with_quartiles},
     series::Series,
     worker::{Request, Worker},
 };
 
-/// Measures each setup with one task and with `tasks`. The last setup is the reference.
+/// Measures each setup's latency with one task and its throughput with `tasks` tasks. Ratios are
+/// relative to the last setup.
 pub(crate) fn measure(
     title: &str,
     setups: &[Setup],
@@ -20,7 +21,7 @@ pub(crate) fn measure(
 ) -> Result<Table, Failure> {
     let mut cases = Vec::new();
     for setup in setups {
-        cases.push(FreeLockCase {
+        cases.push(UncontendedCase {
             setup,
             tasks,
             worker: Worker::start(None, setup.kind, &setup.urls, settings.threads)?,
@@ -29,28 +30,28 @@ pub(crate) fn measure(
         });
     }
     let rounds = if settings.quick { 1 } else { 9 };
-    run_rounds(&mut cases, rounds, FreeLockCase::measure)?;
+    run_rounds(&mut cases, rounds, UncontendedCase::measure)?;
 
-    let title = format!("{title}: medians (and quartiles) of all rounds");
-    let rate = format!("cycles/s, {tasks} tasks");
+    let title = format!("{title}: median (quartiles) across rounds");
+    let rate = format!("Cycles/s, {tasks} tasks");
     let columns = [
         "",
-        "latency in µs, one task",
-        "relative to the last row",
+        "Latency (µs), 1 task",
+        "Relative to last row",
         &rate,
-        "relative to the last row",
-        "failed or stuck",
+        "Relative to last row",
+        "Failed or stuck",
     ];
     let mut table = Table::new(&title, &columns);
-    let reference = cases.last().ok_or("there is nothing to measure")?;
+    let reference = cases.last().ok_or("no clients to measure")?;
     for case in &cases {
         table.row(case.row(reference));
     }
     Ok(table)
 }
 
-/// One client process, and its measurements.
-struct FreeLockCase<'a> {
+/// A client process and its results so far.
+struct UncontendedCase<'a> {
     setup: &'a Setup,
     tasks: usize,
     worker: Worker,
@@ -58,7 +59,7 @@ struct FreeLockCase<'a> {
     many_tasks: Vec<Round>,
 }
 
-impl FreeLockCase<'_> {
+impl UncontendedCase<'_> {
     fn measure(&mut self) -> Result<(), Failure> {
         for (tasks, rounds) in [(1, &mut self.one_task), (self.tasks, &mut self.many_tasks)] {
             let load = Load {
@@ -66,8 +67,8 @@ impl FreeLockCase<'_> {
                 ramp: Duration::from_millis(100),
                 window: Duration::from_millis(400),
             };
-            let result = self.worker.ask(&Request::Load(load))?;
-            // The table does not show the processor time of the servers.
+            let result = self.worker.call(&Request::Load(load))?;
+            // This table doesn't report server CPU time.
             rounds.push(Round::new(load, result, Duration::ZERO));
         }
         Ok(())
@@ -78,10 +79,10 @@ impl FreeLockCase<'_> {
         let failed: u32 = rounds.map(|round| round.failed + round.stuck).sum();
         [
             self.setup.name.clone(),
-            with_spread(&self.latency()),
-            number(self.latency().over(&reference.latency()).median()),
-            with_spread(&self.rate()),
-            number(self.rate().over(&reference.rate()).median()),
+            with_quartiles(&self.latency()),
+            number(self.latency().relative_to(&reference.latency()).median()),
+            with_quartiles(&self.rate()),
+            number(self.rate().relative_to(&reference.rate()).median()),
             failed.to_string(),
         ]
     }
