@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `conformance`, `outages` | The shared suites, through PgBouncer and with other clients |
 //! | `connections` | Reconnects, TLS and secret redaction |
-//! | `channels` | Notification routing |
+//! | `notifications` | Notification routing |
 //! | `failover` | Multi-host URLs and standby promotion |
 //! | `high_latency` | Admission control on slow links |
 //! | `sqlx_0_8`, `sqlx_0_9` | Nodes created from an SQLx pool |
@@ -16,27 +16,29 @@
 //! | `table` | Creating, naming, versioning and sweeping the lock table |
 //! | `setup_script` | Search path safety during setup |
 //! | `row_versions` | Long-lived snapshots and concurrent updates |
-//! | `transactions` | Transaction fencing |
-//! | `counter` | Transaction fencing with frozen processes and server crashes |
+//! | `fencing` | Transaction fencing |
+//! | `lost_updates` | Transaction fencing with frozen processes and server crashes |
 //! | `rollout` | The book's example of migrating from advisory locks |
-//! | `with_redis` | Migrating from Redis to PostgreSQL |
+//! | `redis_migration` | Migrating from Redis to PostgreSQL |
 //! | `web_handler` | The axum example, with a client that disconnects |
 //! | `harness` | The test servers themselves |
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod administrators;
-mod channels;
 mod commits;
 mod conformance;
 mod connections;
-mod counter;
 mod failover;
+mod fencing;
 mod harness;
 mod high_latency;
+mod lost_updates;
+mod notifications;
 mod other_sessions;
 mod outages;
 mod pitfalls;
+mod redis_migration;
 mod rollout;
 mod row_versions;
 mod setup_script;
@@ -45,6 +47,4 @@ mod sqlx_0_8;
 mod sqlx_0_9;
 mod support;
 mod table;
-mod transactions;
 mod web_handler;
-mod with_redis;

@@ -7,9 +7,9 @@ use ::sqlx;
 mod sqlx_pool;
 
 #[allow(clippy::duplicate_mod, reason = "compiled once per SQLx version")]
-#[path = "sqlx_pool_rules.rs"]
-mod sqlx_pool_rules;
+#[path = "sqlx_pool_limits.rs"]
+mod sqlx_pool_limits;
 
 #[allow(clippy::duplicate_mod, reason = "compiled once per SQLx version")]
-#[path = "sqlx_transactions.rs"]
-mod sqlx_transactions;
+#[path = "sqlx_fencing.rs"]
+mod sqlx_fencing;

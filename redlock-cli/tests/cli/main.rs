@@ -15,7 +15,6 @@ mod documentation;
 mod fake_server;
 #[cfg(target_os = "linux")]
 mod full_pipe;
-mod hanging_nodes;
 mod incidents;
 #[cfg(target_os = "linux")]
 mod jobs;
@@ -39,5 +38,6 @@ mod support;
 #[cfg(unix)]
 mod terminal;
 mod topologies;
+mod unresponsive;
 #[cfg(target_os = "linux")]
 mod wall_clock;

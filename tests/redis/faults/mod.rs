@@ -11,6 +11,7 @@
 
 mod idle;
 mod lagging_replica;
+mod no_persistence;
 mod outages;
 mod rejections;
 mod replies;
@@ -18,4 +19,3 @@ mod restarts;
 mod subscriptions;
 mod unresponsive;
 mod unsafe_servers;
-mod uptime;

@@ -2,10 +2,10 @@
 
 mod at_most_once;
 mod clients;
+mod config;
 mod connection;
-mod contract;
+mod fake_pubsub;
 mod notifications;
-mod simulated_server;
 mod tls;
 mod urls;
 

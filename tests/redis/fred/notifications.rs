@@ -12,7 +12,7 @@ use redlocks_tests::{
 };
 use tokio::runtime::Handle;
 
-use super::{node, open, simulated_server};
+use super::{fake_pubsub, node, open};
 use crate::support::{
     HOUR, grants_lock,
     notifications::{Notifications, next, subscribe},
@@ -168,7 +168,7 @@ async fn concurrent_subscriptions_are_batched_on_one_connection() {
 #[tokio::test]
 async fn delayed_replies_are_matched_to_their_commands() {
     for millis in [0, 5, 40] {
-        let address = simulated_server::start("forbidden", Duration::from_millis(millis));
+        let address = fake_pubsub::start("forbidden", Duration::from_millis(millis));
         let node = open(&format!("redis://{address}"));
         let mut notifications = subscribe(&node, "allowed").await.unwrap();
         for _ in 0..3 {
@@ -185,7 +185,7 @@ async fn delayed_replies_are_matched_to_their_commands() {
 
 #[tokio::test]
 async fn reply_timeout_closes_pubsub_connection() {
-    let address = simulated_server::start("forbidden", 2 * TEST_TIMEOUT);
+    let address = fake_pubsub::start("forbidden", 2 * TEST_TIMEOUT);
     let node = FredNode::open(format!("redis://{address}")).unwrap();
     let mut notifications = subscribe_with_retries(&node, "allowed").await;
     let error = subscribe(&node, "forbidden").await.err().unwrap();

@@ -3,7 +3,7 @@
 mod acl;
 mod admin;
 mod cache;
-mod cancellation;
+mod cancel_safety;
 mod concurrency;
 mod contract;
 mod durability;

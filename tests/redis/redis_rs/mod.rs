@@ -2,8 +2,8 @@
 
 mod borrowed;
 mod pool;
+mod python_interop;
 mod python_lock;
-mod python_programs;
 mod tls;
 
 use redis::{AsyncConnectionConfig, aio::MultiplexedConnection};

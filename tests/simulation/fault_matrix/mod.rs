@@ -4,11 +4,11 @@
 //! [`Usage`] to cover a new recipe, or an [`Event`] to cover a new fault. Even seeds use one node
 //! and odd seeds use three, except that minority failures always use three.
 
-mod day;
 mod overload;
+mod trial;
 mod usage;
 
-use self::{day::Event, usage::Usage};
+use self::{trial::Event, usage::Usage};
 use crate::harness::{Checks, Logging, Recorder, Scenario, scripted, seed_count};
 
 #[test]
@@ -65,12 +65,12 @@ fn rolling_process_restart() {
 /// triggers it.
 fn assert_tolerates(event: Event) {
     assert_all_usages_pass(|usage| {
-        let baseline = scripted(|recorder| day::run(recorder, usage, None));
+        let baseline = scripted(|recorder| trial::run(recorder, usage, None));
         let requests = baseline.run_seed(0, Logging::Hash).events["request"];
         let scenario = Scenario {
             workload: |recorder: &Recorder, event| {
                 let request = recorder.seed() / 2 * stride(requests) % requests;
-                day::run(recorder, usage, Some((event, request)));
+                trial::run(recorder, usage, Some((event, request)));
             },
             faults: event,
             checks: Checks::All,

@@ -8,7 +8,7 @@ use std::{
 use futures::FutureExt;
 use redlock_core::{Guard, Lease, LossReason, LossSignal, ReleaseOutcome, Renewal};
 
-use super::{expect::CancelPoint, tracked_hold::HoldEnd, workload::ClientWorkload};
+use super::{assertions::CancelPoint, tracked_hold::HoldEnd, workload::ClientWorkload};
 use crate::harness::Kind;
 
 impl ClientWorkload {

@@ -1,8 +1,8 @@
 //! Verifies a plain lock's safety and liveness invariants by running random operations under random
 //! faults in the simulator.
 
-mod cancellation;
-mod expect;
+mod assertions;
+mod cancel_safety;
 mod guard_usage;
 mod invariants;
 mod latency;

@@ -1,6 +1,6 @@
 //! Verifies each property of a held lock in its own simulation, across many seeds.
 
-mod ends;
+mod expiry;
 mod stays_held;
 
 use std::{sync::Arc, time::Duration};
@@ -114,12 +114,12 @@ pub(crate) const PROPERTIES: [Property; 13] = [
     ),
     (
         "expires at `max_hold` if leaked",
-        ends::expires_at_max_hold_if_leaked,
+        expiry::expires_at_max_hold_if_leaked,
     ),
-    ("expires after a crash", ends::expires_after_a_crash),
+    ("expires after a crash", expiry::expires_after_a_crash),
     (
         "is kept for the minimum hold time",
-        ends::is_kept_for_the_minimum_hold_time,
+        expiry::is_kept_for_the_minimum_hold_time,
     ),
     (
         "can be transferred to another client",
@@ -137,16 +137,16 @@ pub(crate) const PROPERTIES: [Property; 13] = [
         "retries key restoration",
         stays_held::retries_key_restoration,
     ),
-    ("expires during a suspend", ends::expires_during_a_suspend),
+    ("expires during a suspend", expiry::expires_during_a_suspend),
     (
         "is not renewed without its guard",
-        ends::is_not_renewed_without_its_guard,
+        expiry::is_not_renewed_without_its_guard,
     ),
     (
         "excludes restored keys from the quorum",
         stays_held::excludes_restored_keys_from_quorum,
     ),
-    ("reports quorum loss", ends::reports_quorum_loss),
+    ("reports quorum loss", expiry::reports_quorum_loss),
 ];
 
 const LONG_TTL: Duration = Duration::from_secs(600);

@@ -29,7 +29,7 @@ impl Program {
         command
             .arg(concat!(
                 env!("CARGO_MANIFEST_DIR"),
-                "/redis/redis_rs/python_programs/program.py"
+                "/redis/redis_rs/python_interop/program.py"
             ))
             .args([&server.port().to_string(), arguments])
             .env("PYTHONPATH", packages)
