@@ -4,6 +4,7 @@
 //! vanish at any point, and messages can be delayed arbitrarily.
 
 mod events;
+mod long_run;
 mod state;
 mod world;
 
@@ -12,7 +13,7 @@ use self::world::{
     INCREASING, REQUIRED, RESTORED, THREE_NODES, UNIQUE, World,
 };
 use crate::{
-    explore::{assert_symmetry, assert_violations, explore, print_header},
+    explore::{assert_violations, explore, print_header},
     run_serially,
 };
 
@@ -50,24 +51,6 @@ fn fences_are_unique_and_increasing_in_a_small_world() {
     explore(
         "world with fences",
         &[(THREE_NODES, REACHABLE), (TWO_RESERVING, RESERVED)],
-    );
-}
-
-#[test]
-#[ignore = "slow"]
-fn fences_are_unique_and_increasing_in_medium_worlds() {
-    let _serial = run_serially();
-    let two = THREE_NODES.counters(&[1, 0]);
-    explore(
-        "world with fences",
-        &[
-            (THREE_NODES, REACHABLE),
-            (ONE_AHEAD, REACHABLE),
-            (
-                two.named("counters 1, 0, second attempt").attempts([2, 1]),
-                REACHABLE,
-            ),
-        ],
     );
 }
 
@@ -118,20 +101,6 @@ fn fences_are_unique_and_increasing_with_restored_keys() {
 }
 
 #[test]
-#[ignore = "takes minutes and gigabytes"]
-fn fences_are_unique_and_increasing_in_larger_worlds() {
-    let _serial = run_serially();
-    let duplicated = THREE_NODES.with_duplicate_requests(3);
-    explore(
-        "larger world with fences",
-        &[(
-            duplicated.named("counters 0, 0, 0, duplicate requests, counters up to 3"),
-            REACHABLE,
-        )],
-    );
-}
-
-#[test]
 #[ignore = "slow"]
 fn each_fencing_defect_is_detected() {
     let _serial = run_serially();
@@ -149,21 +118,4 @@ fn each_fencing_defect_is_detected() {
             .any(|(.., violated)| violated.contains(property));
         assert!(is_violated, "no defect violates `{property}`");
     }
-}
-
-#[test]
-#[ignore = "slow"]
-fn states_with_the_same_hash_are_equivalent() {
-    let _serial = run_serially();
-    assert_symmetry(&[
-        THREE_NODES.named("counters 1, 0").counters(&[1, 0]),
-        TWO_RESERVING,
-        THREE_NODES
-            .named("counters 0, 0, 0, one client, second attempt")
-            .attempts([2, 0]),
-        ONE_AHEAD
-            .named("counters 1, 0, 0, one client, duplicate requests, counters up to 3")
-            .attempts([1, 0])
-            .with_duplicate_requests(3),
-    ]);
 }

@@ -2,8 +2,10 @@
 
 mod failover;
 mod fred;
+mod keys;
 mod listing;
 mod node;
 mod notifications;
 mod redis_rs;
 mod resharding;
+mod urls;

@@ -3,10 +3,10 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use redlocks::{Error, Redlock, node::Token, redis_rs::RedisCache};
-use redlocks_tests::server::{Cluster, Server};
+use redlocks::{Error, node::Token, redis_rs::RedisCache};
+use redlocks_tests::server::Server;
 
-use super::support::{LONG, NODE_TIMEOUT};
+use super::support::{LONG, client};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -95,37 +95,4 @@ async fn names_and_ticks_cannot_forge_recipe_keys() {
         assert!(matches!(error, Error::Config(_)), "{error}");
         assert!(error.to_string().contains("is reserved"), "{error}");
     }
-}
-
-#[tokio::test]
-#[ignore = "cluster"]
-async fn permits_and_writers_spread_across_cluster_masters() {
-    let cluster = Cluster::start().unwrap();
-    let redlock = client(&format!("redis-cluster://127.0.0.1:{}", cluster[0].port()));
-    let mut guards = Vec::new();
-    for suffix in ["plain", "{", "}"] {
-        for number in 0..60 {
-            let name = format!("{number}{suffix}");
-            guards.push(redlock.semaphore(&name, 1).acquire().await.unwrap());
-            guards.push(redlock.rw_lock(&name).write().await.unwrap());
-        }
-        for master in cluster.iter() {
-            for part in ["permit:0", "reader:0"] {
-                let pattern = format!("[0-9]*{suffix}#redlocks:*{part}");
-                let keys: Vec<String> = master.cmd(&["KEYS", &pattern]).unwrap();
-                assert!(keys.len() >= 10, "{pattern}: {keys:?}");
-            }
-        }
-    }
-
-    // An empty hash tag in the name disables ours. Only a writer needs its keys in one slot.
-    let _permits = redlock.semaphore("{}", 2).acquire_many(2).await.unwrap();
-    let error = redlock.rw_lock("{}").try_write().await.unwrap_err();
-    assert!(error.to_string().contains("different slots"), "{error}");
-}
-
-/// Builds a client with a TTL and node timeout generous enough for a loaded machine.
-fn client(url: &str) -> Redlock {
-    let builder = redlocks::builder(url).unwrap().ttl(10 * LONG);
-    builder.node_timeout(NODE_TIMEOUT).build().unwrap()
 }

@@ -15,6 +15,7 @@ mod outages;
 mod process_exit;
 mod recipes;
 mod renewal;
+mod renewal_load;
 mod requests;
 mod restarts;
 mod single_faults;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use redlocks::Guard;
+use redlocks::{Guard, Redlock};
 use redlocks_tests::server::{Server, Servers};
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
@@ -45,4 +45,10 @@ pub(crate) fn count_keys(servers: &[Server]) -> u64 {
         .iter()
         .map(|server| server.keys().unwrap().len() as u64)
         .sum()
+}
+
+/// Builds a client with a TTL and node timeout generous enough for a loaded machine.
+pub(crate) fn client(url: &str) -> Redlock {
+    let builder = redlocks::builder(url).unwrap().ttl(10 * LONG);
+    builder.node_timeout(NODE_TIMEOUT).build().unwrap()
 }

@@ -1,7 +1,7 @@
 //! Verifies locking against real Redis servers configured like managed services, with eviction,
-//! Cluster, Sentinel, TLS and rotating credentials.
+//! mutual TLS and rotating credentials.
 
 mod credentials;
+mod mutual_tls;
 mod settings;
 pub(crate) mod support;
-mod urls;

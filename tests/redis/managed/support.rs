@@ -60,3 +60,13 @@ pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) 
         sleep(Duration::from_millis(10)).await;
     }
 }
+
+/// Asserts that a lock/unlock cycle like the one in the README succeeds.
+pub(crate) async fn assert_lock_cycle_works(redlock: &Redlock) {
+    let guard = redlock
+        .lock("nightly-report")
+        .timeout(TEST_TIMEOUT)
+        .await
+        .unwrap();
+    assert!(guard.release().await.is_released());
+}

@@ -3,3 +3,4 @@
 mod fred;
 mod node;
 mod redis_rs;
+mod urls;

@@ -1,34 +1,15 @@
-//! Verifies that the URL alone selects Cluster, Sentinel or TLS, against real Redis deployments.
-
-use std::fs;
+//! Verifies cluster URLs, and the errors for the wrong kind of URL, against a real Redis Cluster.
 
 use futures::TryStreamExt;
-use redlocks::{
-    Redlock,
-    node::FailureKind,
-    redis_rs::{
-        RedisConfig, RedisNode,
-        redis::{ClientTlsConfig, TlsCertificates},
-    },
-};
+use redlocks::node::FailureKind;
 use redlocks_tests::{
     Adapter,
-    adapter::{TEST_TIMEOUT, install_crypto_provider, with_test_timeouts},
+    adapter::TEST_TIMEOUT,
     each_adapter,
-    server::{Cluster, FakeReply, FakeServer, Options, Sentinel, Server},
+    server::{Cluster, FakeReply, FakeServer, Options, Server},
 };
 
-use super::support::{cluster_url, redlock, sentinel_url};
-
-/// Asserts that a lock/unlock cycle like the one in the README succeeds.
-async fn assert_lock_cycle_works(redlock: &Redlock) {
-    let guard = redlock
-        .lock("nightly-report")
-        .timeout(TEST_TIMEOUT)
-        .await
-        .unwrap();
-    assert!(guard.release().await.is_released());
-}
+use crate::managed::support::{assert_lock_cycle_works, cluster_url, redlock};
 
 each_adapter!(
     #[ignore = "cluster"]
@@ -65,28 +46,6 @@ async fn cluster_url_reaches_all_masters(adapter: Adapter) {
         assert!(lock.try_read().await.unwrap().is_none(), "{name}");
         assert!(writing.release().await.is_released());
     }
-}
-
-each_adapter!(
-    sentinel_url_reaches_master,
-    flavor = "multi_thread",
-    worker_threads = 2
-);
-async fn sentinel_url_reaches_master(adapter: Adapter) {
-    let servers = Options::new().password("master");
-    let sentinels = Options::new().password("sentinel");
-    let mut deployment = Sentinel::with(0, 1, &servers, &sentinels).unwrap();
-    let url = sentinel_url(&mut deployment, ":master@") + "&sentinelPassword=sentinel";
-    assert_lock_cycle_works(&redlock(adapter.open(&url))).await;
-    assert!(deployment.master().unwrap().calls("set").unwrap() > 0);
-
-    let sentinel = &deployment.sentinels()[0];
-    let error = adapter.open(&sentinel.url()).check().await.unwrap_err();
-    let suggested_url = format!(
-        "redis-sentinel://127.0.0.1:{}?sentinelServiceName=",
-        sentinel.port()
-    );
-    assert!(error.to_string().contains(&suggested_url), "{error}");
 }
 
 each_adapter!(
@@ -153,48 +112,4 @@ async fn cluster_auth_failure_is_permanent(adapter: Adapter) {
     let url = format!("redis-cluster://:wrong@127.0.0.1:{}", cluster[0].port());
     let error = adapter.open(&url).check().await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
-}
-
-#[tokio::test]
-async fn tls_works_with_private_ca_and_client_certificate() {
-    install_crypto_provider();
-    let server = Options::new()
-        .tls()
-        .args(["--tls-auth-clients", "yes"])
-        .start()
-        .unwrap();
-    let certificate = fs::read(server.certificate().unwrap()).unwrap();
-    let node = |url: &str, client_key: Option<Vec<u8>>| {
-        let client_tls = client_key.map(|client_key| ClientTlsConfig {
-            client_cert: certificate.clone(),
-            client_key,
-        });
-        let certificates = TlsCertificates {
-            client_tls,
-            root_cert: Some(certificate.clone()),
-        };
-        RedisNode::new(RedisConfig::new(url).unwrap().certificates(certificates))
-            .map(with_test_timeouts)
-    };
-    let key = fs::read(server.dir().join("key.pem")).unwrap();
-    assert_lock_cycle_works(&redlock(node(&server.url(), Some(key)).unwrap())).await;
-
-    node(&server.url(), None)
-        .unwrap()
-        .check()
-        .await
-        .unwrap_err();
-    let error = Adapter::REDIS_RS
-        .open(&server.url())
-        .check()
-        .await
-        .unwrap_err();
-    assert!(
-        error.kind().is_permanent() && error.to_string().contains("certificate authority"),
-        "{error}"
-    );
-    let error = node(&server.url(), Some(b"secret".to_vec())).unwrap_err();
-    assert!(error.to_string().contains("not valid PEM"), "{error}");
-    let error = node("redis://127.0.0.1", None).unwrap_err();
-    assert!(error.to_string().contains("TLS is not enabled"), "{error}");
 }
