@@ -8,4 +8,3 @@ mod fred;
 mod on_server;
 mod python_lock;
 mod redis_rs;
-mod report;

@@ -10,7 +10,7 @@ use redlocks::{
 
 use super::on_server::OnServer;
 
-pub(super) fn subject() -> OnServer {
+fn subject() -> OnServer {
     let subject = OnServer::start(|url, _| async move {
         let timeout = Duration::from_secs(60);
         let node = RedisNode::open(&url)?

@@ -13,15 +13,12 @@ use std::{
         mpsc::{Sender, TryRecvError, channel},
     },
     thread,
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use futures::future::join_all;
 use redlocks::Redlock;
-use redlocks_tests::{
-    FLUSH_TIMEOUT,
-    server::{Options, Servers},
-};
+use redlocks_tests::server::{Options, Servers};
 
 use super::{
     libraries::Libraries,
@@ -182,43 +179,6 @@ fn semaphore_limit_holds_during_server_failures() {
 #[ignore = "slow"]
 fn exhaustive_semaphore_limit_holds_during_sustained_server_failures() {
     assert_semaphore_limit_holds(30);
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn exhaustive_latency_of_permits_is_measured() {
-    let servers = five_servers();
-    let here = Libraries::RedisRs.redlock(&servers);
-    let there = Libraries::RedisRs.redlock(&servers);
-    let _held = there
-        .semaphore("nearly-full", 5)
-        .acquire_many(4)
-        .await
-        .unwrap();
-    let free = here.semaphore("free", 5);
-    let nearly_full = here.semaphore("nearly-full", 5);
-    let mut times = [const { Vec::new() }; 3];
-    // In turns, so that other load affects the lock and the permit equally.
-    for kind in [0, 1].repeat(500).into_iter().chain([2; 500]) {
-        let start = Instant::now();
-        let guard = match kind {
-            0 => here.lock("lock").await,
-            1 => free.acquire().await,
-            _ => nearly_full.acquire().await,
-        };
-        times[kind].push(start.elapsed());
-        assert!(guard.unwrap().release().await.is_released());
-        assert!(here.flush(FLUSH_TIMEOUT).await);
-    }
-    let [lock, free, nearly_full] = times.map(|mut times| {
-        times.sort_unstable();
-        times[times.len() / 2]
-    });
-    println!(
-        "median time to acquire: lock {lock:.1?}, permit {free:.1?} ({:.2} x), with 4 of 5 held {nearly_full:.1?} ({:.2} x)",
-        free.div_duration_f64(lock),
-        nearly_full.div_duration_f64(lock),
-    );
 }
 
 /// Asserts that a 50 ms job runs once per tick when three hosts start it 300 ms apart.

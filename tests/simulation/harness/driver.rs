@@ -152,7 +152,7 @@ pub(crate) fn seed_count(gate: u64, all: u64) -> u64 {
 }
 
 /// Prints a line, bypassing the test harness's output capture.
-pub(crate) fn print_uncaptured(line: fmt::Arguments<'_>) {
+fn print_uncaptured(line: fmt::Arguments<'_>) {
     use std::io::Write;
     let _ = writeln!(std::io::stderr(), "{line}");
 }

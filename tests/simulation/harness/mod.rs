@@ -11,7 +11,7 @@ mod settings;
 mod violation;
 
 pub(crate) use self::{
-    driver::{Checks, Logging, Scenario, print_uncaptured, scripted, seed_count},
+    driver::{Checks, Logging, Scenario, scripted, seed_count},
     faults::{FreezeLog, schedule},
     fleet::{Fleet, Log, MS, SECOND, ShutDownOnDrop},
     holders::Access,

@@ -8,7 +8,7 @@ use redlock_testkit::{SimCluster, SimRuntime};
 use redlocks_tests::FLUSH_TIMEOUT;
 
 use super::{A, B, C, D, NodeList, TTL, WINDOW, process::Process};
-use crate::harness::{Log, MS, SECOND, ShutDownOnDrop, print_uncaptured};
+use crate::harness::{Log, MS, SECOND, ShutDownOnDrop};
 
 #[test]
 fn try_acquire_with_longer_list_errors_on_held_lock() {
@@ -115,22 +115,6 @@ fn lock_is_fair_with_even_node_count() {
 fn waiter_with_longer_list_is_served_fairly() {
     let waited = max_turns_waited([&[A, B], &[A], &[A], &[A], &[A], &[A]], 300 * MS);
     assert!(waited[0] <= MAX_FAIR_GAP, "{waited:?}");
-}
-
-#[test]
-#[ignore = "prints the measurements for the book"]
-fn print_turns_passed() {
-    let changes: [(NodeList, NodeList); 2] = [(&[A], &[A, B]), (&[A, B, C], &[A, B, C, D])];
-    for (short, long) in changes {
-        for count in [1, 3] {
-            let mut lists = [short; 6];
-            lists[..count].fill(long);
-            for hold in [10 * MS, 300 * MS] {
-                let waited = max_turns_waited(lists, hold);
-                print_uncaptured(format_args!("{lists:?}, held for {hold:?}: {waited:?}"));
-            }
-        }
-    }
 }
 
 /// Runs six processes that contend for one lock in a loop. Returns, for each process, the longest
