@@ -16,7 +16,9 @@ impl Redlock {
     /// # Examples
     ///
     /// ```
-    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), redlock_core::Error> {
+    /// # let redlock = redlock_testkit::redlock(3);
     /// let prices = redlock.rw_lock("prices");
     /// let reading = prices.read().await?;
     /// // Other clients can read the prices now, but not change them.

@@ -18,7 +18,9 @@ impl Redlock {
     /// # Examples
     ///
     /// ```
-    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), redlock_core::Error> {
+    /// # let redlock = redlock_testkit::redlock(3);
     /// let permit = redlock.semaphore("render", 5).acquire().await?;
     /// // At most five tasks can run this section concurrently.
     /// permit.release().await;
