@@ -44,6 +44,9 @@ pub(crate) fn count(lines: &[String], prefix: &str) -> usize {
 }
 
 /// Polls `condition` until it returns `true`, panicking after a minute.
+///
+/// This polls less often than the harness's `wait_until`, because counting a database's connections
+/// starts a client process.
 pub(crate) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let started = Instant::now();
     while !condition() {

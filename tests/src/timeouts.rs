@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use redlocks::{Redlock, RedlockBuilder};
+use redlock_core::{Redlock, RedlockBuilder};
 
 /// One millisecond.
 pub const MS: Duration = Duration::from_millis(1);
@@ -32,8 +32,24 @@ pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> b
     while !condition().await {
         assert!(
             start.elapsed() < LONG,
-            "timed out after {LONG:?}: {description}"
+            "timed out after {LONG:?} waiting until {description}"
         );
         tokio::time::sleep(10 * MS).await;
+    }
+}
+
+/// Like [`wait_until`], but blocks the current thread.
+///
+/// # Panics
+///
+/// Panics if `condition` doesn't return `true` within [`LONG`].
+pub fn block_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(
+            start.elapsed() < LONG,
+            "timed out after {LONG:?} waiting until {description}"
+        );
+        std::thread::sleep(5 * MS);
     }
 }

@@ -8,11 +8,12 @@ use std::{
     time::Duration,
 };
 
+use redlocks_tests::timeouts::block_until;
 use rustix::process::{Pid, Signal};
 
 use crate::{
     descendants::state,
-    support::{RunningCommand, TestCli, wait_until},
+    support::{RunningCommand, TestCli},
 };
 
 /// Logs one line through [`FILTER`], which runs in another process group.
@@ -87,7 +88,7 @@ fn children_are_reaped_while_waiting_for_lock() {
     shell.env("REDLOCK_NODES", cli.servers.urls().join(" "));
     let mut running = RunningCommand::start(&mut shell);
     let child = Path::new("/proc").join(running.next_line());
-    wait_until("the child is reaped", || !child.exists());
+    block_until("the child is reaped", || !child.exists());
     running.signal(Signal::TERM);
     assert_eq!(running.wait().0, Some(128 + 15));
 }
@@ -139,7 +140,7 @@ fn log_filter_exits_if_redlock_is_killed_while_waiting() {
     let cli = TestCli::start();
     let (running, _input, filter) = start(&cli, SCRIPT, 0);
     running.signal(Signal::KILL);
-    wait_until("the filter has exited", || {
+    block_until("the filter has exited", || {
         matches!(state(filter), None | Some('Z' | 'X'))
     });
 }
@@ -152,7 +153,7 @@ fn background_session_exits_if_redlock_is_killed_while_waiting() {
     let script = r#"exec 3<&0; setsid --fork --wait sh -c "$FILTER" $$ &"#;
     let (running, _input, worker) = start(&cli, script, 0);
     running.signal(Signal::KILL);
-    wait_until("the worker has exited", || {
+    block_until("the worker has exited", || {
         matches!(state(worker), None | Some('Z' | 'X'))
     });
 }

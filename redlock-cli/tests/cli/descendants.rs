@@ -9,9 +9,10 @@ use std::{
     process::Command,
 };
 
+use redlocks_tests::timeouts::block_until;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{NODE_TIMEOUT_ARG, RunningCommand, TestCli, wait_until};
+use crate::support::{NODE_TIMEOUT_ARG, RunningCommand, TestCli};
 
 /// Starts processes that aren't part of the job. Some become `redlock`'s children through `exec`.
 const CALLER: &str = r#"
@@ -74,7 +75,7 @@ fn all_groups_are_stopped_when_the_lock_is_lost() {
 fn watchdog_kills_reachable_groups_if_redlock_is_killed() {
     let job = Job::start("10m", "500ms");
     job.running.signal(Signal::KILL);
-    wait_until("only the orphaned group is left", || {
+    block_until("only the orphaned group is left", || {
         running(&job.workers)
             .iter()
             .all(|name| *name == "orphaned-group")
@@ -87,12 +88,12 @@ fn watchdog_kills_reachable_groups_if_redlock_is_killed() {
 fn all_groups_exit_if_redlock_is_killed_after_sigterm() {
     let job = Job::start("10m", "5m");
     job.running.signal(Signal::TERM);
-    wait_until("the shell has exited", || {
+    block_until("the shell has exited", || {
         state(job.shell.unwrap()) == Some('Z')
     });
     assert_eq!(running(&job.workers).len(), job.workers.len());
     job.running.signal(Signal::KILL);
-    wait_until("the workers have exited", || {
+    block_until("the workers have exited", || {
         let has_exited = |id: &Pid| matches!(state(*id), None | Some('Z' | 'X'));
         job.workers.values().all(has_exited)
     });
@@ -130,7 +131,7 @@ fn detached_task_exits_if_redlock_is_killed_after_forwarded_signal() {
         let cli = TestCli::start();
         let (running, _input, task) = start_detached_task(&cli, wrapper);
         running.signal(Signal::KILL);
-        wait_until("the task has exited", || {
+        block_until("the task has exited", || {
             matches!(state(task), None | Some('Z' | 'X'))
         });
     }
@@ -141,9 +142,9 @@ fn task_in_another_group_is_suspended_and_resumed_with_command() {
     let cli = TestCli::start();
     let (running, _input, task) = start_detached_task(&cli, OWN_GROUP);
     running.signal(Signal::TSTP);
-    wait_until("the task is suspended", || state(task) == Some('T'));
+    block_until("the task is suspended", || state(task) == Some('T'));
     running.signal(Signal::CONT);
-    wait_until("the task resumes", || state(task) == Some('S'));
+    block_until("the task resumes", || state(task) == Some('S'));
 }
 
 /// Wrappers that detach a command into a new session, or a new process group in this session.

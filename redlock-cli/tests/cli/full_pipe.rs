@@ -8,6 +8,7 @@ use std::{
     process::Command,
 };
 
+use redlocks_tests::timeouts::block_until;
 use rustix::{
     io::ioctl_fionbio,
     process::{Pid, Signal, kill_process},
@@ -16,7 +17,7 @@ use rustix::{
 use crate::{
     descendants::state,
     run::is_alive,
-    support::{RunningCommand, TestCli, wait_until},
+    support::{RunningCommand, TestCli},
 };
 
 const JOB: &str = "echo $$; exec sleep 200";
@@ -31,7 +32,7 @@ fn lock_loss_stops_command_and_slow_reader_still_gets_messages() {
     for server in cli.servers.iter() {
         server.cmd::<()>(&["SET", "a", "another"]).unwrap();
     }
-    wait_until("the command has exited", || !is_alive(&group));
+    block_until("the command has exited", || !is_alive(&group));
 
     let mut text = String::new();
     log.read_to_string(&mut text).unwrap();
@@ -55,7 +56,7 @@ fn redlock_exits_after_lock_loss_even_if_stderr_is_never_read() {
     for server in cli.servers.iter() {
         server.cmd::<()>(&["SET", "a", "another"]).unwrap();
     }
-    wait_until("redlock has exited", || state(running.id()) == Some('Z'));
+    block_until("redlock has exited", || state(running.id()) == Some('Z'));
     assert_eq!(running.wait().0, Some(76));
 }
 
@@ -70,7 +71,7 @@ fn redlock_releases_lock_and_exits_on_sigterm() {
     let (mut running, _log) = start_with_full_stderr(command);
     running.next_line();
     running.signal(Signal::TERM);
-    wait_until("redlock has exited", || state(running.id()) == Some('Z'));
+    block_until("redlock has exited", || state(running.id()) == Some('Z'));
     assert_eq!(running.wait().0, Some(0));
     cli.assert_holder("a", None);
 }
@@ -85,7 +86,7 @@ fn command_is_stopped_despite_blocked_node_failure_notice() {
     command.args(["--grace=1s", "--wait=30s", "--", "sh", "-c", JOB]);
     let (mut running, mut log) = start_with_full_stderr(command);
     let group = running.next_line();
-    wait_until("the command has exited", || !is_alive(&group));
+    block_until("the command has exited", || !is_alive(&group));
 
     let mut text = String::new();
     log.read_to_string(&mut text).unwrap();
@@ -109,12 +110,12 @@ fn suspended_watchdog_does_not_block_signals_or_release() {
     let watchdog = children.split_whitespace().find(|id| *id != command);
     let watchdog = Pid::from_raw(watchdog.unwrap().parse().unwrap()).unwrap();
     kill_process(watchdog, Signal::STOP).unwrap();
-    wait_until("the watchdog is suspended", || state(watchdog) == Some('T'));
+    block_until("the watchdog is suspended", || state(watchdog) == Some('T'));
     let input = format!("/proc/{watchdog}/fd/0");
     fill(&mut File::options().write(true).open(input).unwrap());
 
     running.signal(Signal::TERM);
-    wait_until("redlock has exited", || state(id) == Some('Z'));
+    block_until("redlock has exited", || state(id) == Some('Z'));
     assert_eq!(running.wait().0, Some(143));
     cli.assert_holder("a", None);
 }

@@ -8,12 +8,14 @@ use std::{
     time::Duration,
 };
 
-use redlocks_tests::{backend::BackendKind, on_each_backend, postgres::PostgresOptions};
+use redlocks_tests::{
+    backend::BackendKind, on_each_backend, postgres::PostgresOptions, timeouts::block_until,
+};
 use rustix::process::Signal;
 
 use crate::{
     postgres::run,
-    support::{RunningCommand, isolated, wait_until},
+    support::{RunningCommand, isolated},
 };
 
 const NEXT_HOST: [&str; 6] = ["run", "job", "--once-per=2h", "--", "echo", "ran"];
@@ -47,7 +49,7 @@ fn job_that_succeeds_before_loss_is_detected_is_not_rerun(kind: BackendKind) {
     frozen.signal(Signal::STOP);
     run(&url, &["run", "job", "--wait=1m", "--", "true"], 0);
     drop(input);
-    wait_until("the command has exited", || {
+    block_until("the command has exited", || {
         fs::read_to_string(&stat).unwrap().contains(") Z")
     });
     frozen.signal(Signal::CONT);

@@ -2,9 +2,12 @@
 
 use std::{fs, io::Write, process::Stdio, time::Duration};
 
-use redlocks_tests::server::{FakeReply, FakeServer, Options, Server, Servers};
+use redlocks_tests::{
+    server::{FakeReply, FakeServer, Options, Server, Servers},
+    timeouts::block_until,
+};
 
-use crate::support::{CommandOutput, RunningCommand, TestCli, redlock, wait_until};
+use crate::support::{CommandOutput, RunningCommand, TestCli, redlock};
 
 #[test]
 fn commands_work_with_the_default_timeout() {
@@ -434,16 +437,16 @@ fn interrupted_acquire_releases_partial_lock() {
             .unwrap()
             .is_some()
     };
-    wait_until("the first node has the key", has_key);
+    block_until("the first node has the key", has_key);
     waiter.signal(rustix::process::Signal::INT);
     let (code, stderr) = waiter.wait();
     assert_eq!(code, Some(130), "{stderr}");
-    wait_until("the key is released", || !has_key());
+    block_until("the key is released", || !has_key());
 }
 
 /// Waits until a waiter has subscribed on every server.
 pub(crate) fn wait_for_subscriber(cli: &TestCli) {
-    wait_until("each server has a subscriber", || {
+    block_until("each server has a subscriber", || {
         let has_subscriber = |server: &Server| {
             let channels: Vec<String> = server.cmd(&["PUBSUB", "CHANNELS"]).unwrap();
             !channels.is_empty()

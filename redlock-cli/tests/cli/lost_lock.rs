@@ -8,12 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlocks_tests::server::Server;
+use redlocks_tests::{server::Server, timeouts::block_until};
 use rustix::process::Signal;
 
 use crate::{
     run::is_alive,
-    support::{RunningCommand, TEST_TIMEOUT, TestCli, wait_until},
+    support::{RunningCommand, TEST_TIMEOUT, TestCli},
 };
 
 /// A script that prints its PID and starts a child. Both processes ignore SIGTERM.
@@ -290,7 +290,7 @@ fn command_is_stopped_when_redlock_resumes_after_expiry() {
     let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
     let group = running.next_line();
     running.signal(Signal::STOP);
-    wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
+    block_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
     assert!(
         is_alive(&group),
         "the command should keep running while redlock is suspended"

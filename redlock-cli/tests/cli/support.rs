@@ -8,7 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlocks_tests::server::{Server, Servers};
+use redlocks_tests::{
+    server::{Server, Servers},
+    timeouts::block_until,
+};
 
 /// A generous timeout, so that tests pass on a loaded machine.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -115,7 +118,7 @@ impl TestCli {
         // Without renewal, the keys would have expired by this time. The margin covers the servers'
         // rounding to milliseconds.
         let original_expiry = Instant::now() + ttl + Duration::from_millis(10);
-        wait_until("the lock is renewed", || {
+        block_until("the lock is renewed", || {
             let now = Instant::now();
             let ttls = self.remaining_ttls(name);
             assert!(!ttls.is_empty(), "no renewal within the TTL");
@@ -312,15 +315,4 @@ fn exit_code(status: ExitStatus) -> Option<i32> {
         return Some(128 + signal);
     }
     status.code()
-}
-
-pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(
-            start.elapsed() < TEST_TIMEOUT,
-            "timed out after {TEST_TIMEOUT:?} waiting until {description}"
-        );
-        thread::sleep(Duration::from_millis(5));
-    }
 }

@@ -5,7 +5,9 @@ use std::{
     process::Command,
 };
 
-use crate::support::{NODE_TIMEOUT_ARG, RunningCommand, TestCli, wait_until};
+use redlocks_tests::timeouts::block_until;
+
+use crate::support::{NODE_TIMEOUT_ARG, RunningCommand, TestCli};
 
 /// Runs a shell command in a new terminal, with `$REDLOCK` set to the binary's path and `$TIMEOUT`
 /// to [`NODE_TIMEOUT_ARG`].
@@ -127,9 +129,9 @@ fn ctrl_z_suspends_descendant_process_groups() {
     writeln!(keyboard).unwrap();
     suspend(&mut running, &mut keyboard);
     wait_for_line(&mut running, "[1]+  Stopped");
-    wait_until("the worker is suspended", || state(worker) == Some('T'));
+    block_until("the worker is suspended", || state(worker) == Some('T'));
     writeln!(keyboard, "fg; exit $?").unwrap();
-    wait_until("the worker resumes", || state(worker) == Some('S'));
+    block_until("the worker resumes", || state(worker) == Some('S'));
     writeln!(keyboard).unwrap();
     assert_eq!(running.wait().0, Some(0));
 }
@@ -145,7 +147,7 @@ fn suspended_command_is_stopped_if_lock_has_expired() {
     )
     .unwrap();
     suspend(&mut running, &mut keyboard);
-    wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
+    block_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
     writeln!(keyboard, "fg; exit $?").unwrap();
     assert_eq!(running.wait().0, Some(76));
 }

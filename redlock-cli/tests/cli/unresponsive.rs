@@ -6,7 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::support::{RunningCommand, TestCli, wait_until};
+use redlocks_tests::timeouts::block_until;
+
+use crate::support::{RunningCommand, TestCli};
 
 /// Runs a command with a node timeout so long that waiting it out would fail the test.
 fn run(command: &mut Command) -> (Option<i32>, String) {
@@ -22,7 +24,7 @@ fn commands_do_not_wait_for_unresponsive_node() {
     let token = lock.next_line();
     assert_eq!(lock.wait(), (Some(0), String::new()));
     // Retry, because the message omits the holder if the responses are delayed on a loaded machine.
-    wait_until("the message shows the holder", || {
+    block_until("the message shows the holder", || {
         let (code, stderr) = run(&mut cli.command(&["lock", "a", "10m"]));
         assert_eq!(code, Some(1), "{stderr}");
         stderr.contains("\"a\" is held by me for ")

@@ -19,10 +19,11 @@ use redlocks_tests::{
     adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::{Cluster, Options, Server},
+    timeouts::wait_until,
 };
 use tokio::{task::JoinSet, time::sleep};
 
-use crate::managed::support::{has_subscriber, redlock, until};
+use crate::managed::support::{has_subscriber, redlock};
 use crate::support::{
     HOUR,
     cluster::{grants_lock_on, name_on, partial_coverage_cluster},
@@ -43,7 +44,7 @@ async fn client_under_load_recovers_after_failover(adapter: Adapter) {
     for _ in 0..33 {
         waiters.spawn(waiting.lock(format!("{{{tag}}}held0")).into_future());
     }
-    until("the load is running", async || {
+    wait_until("the load is running", async || {
         cluster.iter().any(has_subscriber) && is_busy(&cluster[0])
     })
     .await;
@@ -70,7 +71,7 @@ async fn client_under_load_recovers_after_slot_migration(adapter: Adapter) {
     let _load = spawn_load(&client, &tag, 150);
     let slot = cluster.slot(&tag).unwrap();
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
-        until("the load is running", async || is_busy(&cluster[from])).await;
+        wait_until("the load is running", async || is_busy(&cluster[from])).await;
         cluster.move_slot(slot, to).unwrap();
         wait_for_lock_cycle(&client, &tag).await;
     }
@@ -111,7 +112,7 @@ async fn client_is_kept_if_reconnect_cannot_reach_master_either() {
     let cluster = partial_coverage_cluster();
     let [lost, kept] = [0, 1].map(|index| name_on(&cluster, index));
     let node = node(Adapter::REDIS_RS, &cluster);
-    until("the node votes", async || {
+    wait_until("the node votes", async || {
         grants_lock_on(&node, &kept).await
     })
     .await;
@@ -122,7 +123,7 @@ async fn client_is_kept_if_reconnect_cannot_reach_master_either() {
 
     cluster[0].suspend();
     node.inspect(&resource(&lost)).await.unwrap_err();
-    until("two new clients were tried", async || {
+    wait_until("two new clients were tried", async || {
         if let Err(error) = node.inspect(&resource(&kept)).await {
             assert_eq!(error.kind(), FailureKind::TimedOut, "{error}");
         }
@@ -130,7 +131,7 @@ async fn client_is_kept_if_reconnect_cannot_reach_master_either() {
     })
     .await;
     assert!(!first.is_disjoint(&connections()));
-    until("the node votes", async || {
+    wait_until("the node votes", async || {
         grants_lock_on(&node, &kept).await
     })
     .await;
@@ -169,7 +170,7 @@ async fn new_connections_find_cluster_after_seed_fails(adapter: Adapter) {
     let guards = hold(&client, &kept, 1).await;
     block_until_renewed(&cluster[1]);
     assert!(guards[0].is_valid());
-    until("the node can subscribe", async || {
+    wait_until("the node can subscribe", async || {
         node.subscribe_to(&resource(&kept), None).await.is_ok()
     })
     .await;
@@ -196,7 +197,7 @@ async fn new_connections_ignore_foreign_cluster_at_former_master_address(adapter
     let _successor = cluster.replace(former).unwrap();
     let former = &cluster[former];
     let id: String = former.cmd(&["CLUSTER", "MYID"]).unwrap();
-    until("the former master is seen as a replica", async || {
+    wait_until("the former master is seen as a replica", async || {
         let nodes: String = cluster[kept].cmd(&["CLUSTER", "NODES"]).unwrap();
         let is_demoted = |line: &str| line.starts_with(&id) && line.contains("slave");
         nodes.lines().any(is_demoted)
@@ -209,7 +210,7 @@ async fn new_connections_ignore_foreign_cluster_at_former_master_address(adapter
     former
         .cmd::<()>(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"])
         .unwrap();
-    until("the foreign cluster is up", async || {
+    wait_until("the foreign cluster is up", async || {
         former.cmd::<i64>(&["PTTL", "r"]).is_ok()
     })
     .await;
@@ -281,7 +282,7 @@ async fn try_lock_cycle(client: &Redlock, name: &str) -> bool {
 /// attempt can leave its key behind.
 async fn wait_for_lock_cycle(client: &Redlock, tag: &str) {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    until("a lock/unlock cycle succeeds", async || {
+    wait_until("a lock/unlock cycle succeeds", async || {
         let name = format!("{{{tag}}}{}", NEXT.fetch_add(1, Ordering::Relaxed));
         try_lock_cycle(client, &name).await
     })

@@ -15,7 +15,7 @@ use redlocks_tests::{
 };
 use tokio::time::timeout;
 
-use crate::support::{HOUR, exists, grants_lock, resource, token, ttl, until};
+use crate::support::{HOUR, assert_eventually, exists, grants_lock, resource, token, ttl};
 
 #[tokio::test]
 #[ignore = "cluster"]
@@ -64,7 +64,7 @@ async fn cluster_acts_as_one_node_and_needs_every_master() {
     let slot = servers.slot("moved").unwrap();
     let target = (servers.owner(slot).unwrap() + 1) % 3;
     servers.move_slot(slot, target).unwrap();
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         node.acquire(&name, &mine, ttl(HOUR)).await.is_ok()
     })
     .await;
@@ -75,16 +75,16 @@ async fn cluster_acts_as_one_node_and_needs_every_master() {
     drop(node);
     // Keep the short default timeouts so that the node gives up on the paused master quickly.
     let node = FredNode::open(cluster_url([servers[0].url()])).unwrap();
-    until(TEST_TIMEOUT, || grants_on_all_masters(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_on_all_masters(&node)).await;
     servers[2].suspend();
     assert!(!grants_on_all_masters(&node).await);
     servers[2].resume();
-    until(TEST_TIMEOUT, || grants_on_all_masters(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_on_all_masters(&node)).await;
     servers[2].kill();
-    until(TEST_TIMEOUT, || async { !grants_lock(&node).await }).await;
+    assert_eventually(TEST_TIMEOUT, || async { !grants_lock(&node).await }).await;
     drop(node);
     for server in &servers[..2] {
-        until(TEST_TIMEOUT, || async {
+        assert_eventually(TEST_TIMEOUT, || async {
             server.connections().unwrap().is_empty()
         })
         .await;

@@ -17,8 +17,8 @@ use redlocks_tests::{
 };
 
 use crate::support::{
-    HOUR, cluster::partial_coverage_cluster, grants_lock, reports_eviction, resource, token, ttl,
-    until,
+    HOUR, assert_eventually, cluster::partial_coverage_cluster, grants_lock, reports_eviction,
+    resource, token, ttl,
 };
 
 /// Returns the masters' indices in the order that a listing visits them, which is by address.
@@ -74,7 +74,7 @@ async fn list(
 /// Asserts that listing eventually returns exactly `held`. It may fail until the client has
 /// discovered every master, but must never return a partial result.
 async fn assert_complete_listing(node: &AnyNode, held: &HashSet<(String, Token)>) {
-    until(TEST_TIMEOUT, async || match list(node, None).await {
+    assert_eventually(TEST_TIMEOUT, async || match list(node, None).await {
         Ok((found, _)) => {
             assert_eq!(found, *held);
             true
@@ -134,7 +134,7 @@ async fn listing_fails_until_every_master_is_reachable(adapter: Adapter) {
     }
     cluster[1].restart().unwrap();
     cluster.wait_until_ok().unwrap();
-    until(TEST_TIMEOUT, async || list(&node, None).await.is_ok()).await;
+    assert_eventually(TEST_TIMEOUT, async || list(&node, None).await.is_ok()).await;
 }
 
 /// Reassigns all slots from master `source` to master `destination`. The slots must be empty.
@@ -162,7 +162,7 @@ async fn move_all_slots(cluster: &Cluster, source: usize, destination: usize) {
             && info.contains("cluster_slots_ok:16384\r")
             && info.contains("cluster_state:ok")
     };
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         // Stale gossip may have undone the change on some servers, so reapply it.
         for server in cluster.iter().filter(|server| !is_done(server)) {
             let _ = server.cmd::<()>(&["CLUSTER", "DELSLOTSRANGE", first, last]);
@@ -302,7 +302,7 @@ async fn listing_fails_after_failover_between_pages(adapter: Adapter) {
         let error = list(&node, Some(from.clone())).await.unwrap_err();
         assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
         // The client eventually picks up the new topology.
-        until(
+        assert_eventually(
             TEST_TIMEOUT,
             async || matches!(list(&node, None).await, Ok((all, _)) if all == held),
         )
@@ -333,7 +333,7 @@ async fn listing_fails_during_key_migration(adapter: Adapter) {
     let error = list(&node, None).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
     cluster.finish_move(slot, target).unwrap();
-    until(
+    assert_eventually(
         TEST_TIMEOUT,
         async || matches!(list(&node, None).await, Ok((all, _)) if all == held),
     )
@@ -404,7 +404,7 @@ async fn listing_fails_if_the_cluster_is_down(adapter: Adapter) {
             .unwrap();
     }
     cluster[1].kill();
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         page(&cluster[0]).is_err_and(|error| error.contains("cannot be read"))
     })
     .await;

@@ -15,9 +15,9 @@ use redlocks_tests::{
 use tokio::time::timeout;
 
 use crate::support::{
-    HOUR, RECOVERY_TIMEOUT,
+    HOUR, RECOVERY_TIMEOUT, assert_eventually,
     cluster::{disconnect_clients, grants_lock_on, name_on, partial_coverage_cluster},
-    exists, resource, token, ttl, until,
+    exists, resource, token, ttl,
 };
 
 fn node(cluster: &Cluster) -> RedisNode {
@@ -122,11 +122,11 @@ async fn dead_master_affects_only_its_own_resources() {
     for _ in 0..50 {
         assert!(!grants_lock_on(&node, &lost).await);
     }
-    until(RECOVERY_TIMEOUT, || grants_lock_on(&node, &kept)).await;
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock_on(&node, &kept)).await;
     cluster[0].restart().unwrap();
     // The server takes two seconds to rejoin the cluster.
     cluster.wait_until_ok().unwrap();
-    until(RECOVERY_TIMEOUT, || grants_lock_on(&node, &lost)).await;
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock_on(&node, &lost)).await;
 }
 
 /// When a master dies, the `redis` crate retries on other members and returns their redirection,
@@ -139,7 +139,7 @@ async fn redirection_to_dead_master_is_not_reported_as_unsent() {
     let name = resource(&name_on(&cluster, 0));
     node.check().await.unwrap();
     cluster[0].kill();
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         let vote = node.acquire(&name, &token("mine"), ttl(HOUR)).await;
         let error = vote.unwrap_err();
         assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
@@ -196,7 +196,7 @@ async fn unresponsive_master_affects_only_its_own_resources() {
     let lost = name_on(&cluster, 0);
     let kept = name_on(&cluster, 1);
     for name in [&lost, &kept] {
-        until(TEST_TIMEOUT, || grants_lock_on(&node, name)).await;
+        assert_eventually(TEST_TIMEOUT, || grants_lock_on(&node, name)).await;
     }
     let before = cluster[0].calls("set").unwrap();
     cluster[0].suspend();
@@ -207,9 +207,9 @@ async fn unresponsive_master_affects_only_its_own_resources() {
     assert_eq!(error.delivery(), Delivery::Unknown);
     let error = node.release(&name, &mine).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::TimedOut, "{error}");
-    until(RECOVERY_TIMEOUT, || grants_lock_on(&node, &kept)).await;
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock_on(&node, &kept)).await;
     cluster[0].resume();
-    until(TEST_TIMEOUT, async || node.inspect(&name).await.is_ok()).await;
+    assert_eventually(TEST_TIMEOUT, async || node.inspect(&name).await.is_ok()).await;
     assert!(
         !exists(&cluster[0], &lost),
         "the release was executed before its acquire"
@@ -232,10 +232,10 @@ async fn one_reachable_seed_is_enough_to_discover_cluster() {
         .unwrap();
     cluster[0].kill();
     let node = node(&cluster);
-    until(TEST_TIMEOUT, || grants_lock_on(&node, &kept)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock_on(&node, &kept)).await;
     cluster[2].suspend();
     let node = RedisNode::open(cluster_url(cluster.urls())).unwrap();
-    until(TEST_TIMEOUT, || grants_lock_on(&node, &kept)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock_on(&node, &kept)).await;
 }
 
 #[tokio::test]
@@ -259,7 +259,7 @@ async fn resubscribe_succeeds_after_subscription_server_crashes() {
         timeout(TEST_TIMEOUT, notifications.next()).await.unwrap(),
         None
     );
-    until(RECOVERY_TIMEOUT, || async {
+    assert_eventually(RECOVERY_TIMEOUT, || async {
         node.subscribe_to(&name, None).await.is_ok()
     })
     .await;

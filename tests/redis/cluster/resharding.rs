@@ -17,10 +17,11 @@ use redlocks_tests::{
     adapter::{TEST_TIMEOUT, with_test_timeouts},
     each_adapter,
     server::Cluster,
+    timeouts::wait_until,
 };
 use tokio::time::{sleep, timeout};
 
-use crate::managed::support::{cluster_url, has_subscriber, hour, redlock, until};
+use crate::managed::support::{cluster_url, has_subscriber, hour, redlock};
 
 /// A slot migration in progress.
 struct Migration<'a> {
@@ -89,7 +90,7 @@ async fn lock_and_waiters_survive_slow_migration(adapter: Adapter) {
     };
     let fenced = tokio::spawn(lock().fenced().into_future().map_ok(drop));
     let plain = tokio::spawn(lock().into_future().map_ok(drop));
-    until("a waiter has subscribed", async || {
+    wait_until("a waiter has subscribed", async || {
         cluster.iter().any(has_subscriber)
     })
     .await;

@@ -16,7 +16,7 @@ use tokio::time;
 
 use crate::{
     connections::kind::{Kind, Timeouts},
-    support::{HOUR, exists, grants_lock, has_ttl, resource, until},
+    support::{HOUR, assert_eventually, exists, grants_lock, has_ttl, resource},
 };
 
 each_adapter!(try_acquire_survives_unresponsive_idle_connection);
@@ -106,7 +106,7 @@ async fn stall_during_health_check_keeps_connection_open(adapter: Adapter) {
     stay_idle().await;
     server.suspend();
     let resume = async {
-        until(TEST_TIMEOUT, async || proxy.traffic().connections == 2).await;
+        assert_eventually(TEST_TIMEOUT, async || proxy.traffic().connections == 2).await;
         server.resume();
     };
     let (connected, ()) = tokio::join!(node.connect().unwrap(), resume);
@@ -122,7 +122,7 @@ async fn extend_and_release_do_not_wait_for_slow_health_check(adapter: Adapter) 
     let guard = hold(adapter.open(&proxy.url())).await;
     // Hold back all replies until the server has executed the request.
     let reply_when = async |is_executed: fn(&Server) -> bool| {
-        until(TEST_TIMEOUT / 2, async || is_executed(&server)).await;
+        assert_eventually(TEST_TIMEOUT / 2, async || is_executed(&server)).await;
         proxy.set(Direction::Replies, Flow::Pass);
     };
     stay_idle().await;

@@ -9,7 +9,7 @@ use redlocks_tests::{
     server::{Cluster, Options, Sentinel, Server},
 };
 
-use crate::support::until;
+use crate::support::assert_eventually;
 
 each_adapter!(
     #[ignore = "slow"]
@@ -40,7 +40,7 @@ async fn fencing_tokens_increase_after_cluster_failover(adapter: Adapter) {
     cluster[0].kill();
     let take_over = ["CLUSTER", "FAILOVER", "TAKEOVER"];
     replica.cmd::<()>(&take_over).unwrap();
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         replica.cmd::<()>(&["DEL", "r"]).is_ok()
     })
     .await;
@@ -54,7 +54,7 @@ async fn fencing_tokens_increase_after_cluster_failover(adapter: Adapter) {
 async fn lock_while_lagging(node: AnyNode, replica: &Server) -> Fence {
     next_fence(node.clone()).await;
     let has_counter = async || replica.keys().unwrap() == ["redlocks:fence:{r}"];
-    until(TEST_TIMEOUT, has_counter).await;
+    assert_eventually(TEST_TIMEOUT, has_counter).await;
     // A wrong password stops the replica from reconnecting to its master.
     let wrong_password = ["CONFIG", "SET", "masterauth", "wrong"];
     replica.cmd::<()>(&wrong_password).unwrap();

@@ -14,7 +14,7 @@ use redlocks_tests::{
     server::{Options, Server},
 };
 
-use crate::support::{HOUR, grants_lock, load_quickly, start_loading, ttl, until};
+use crate::support::{HOUR, assert_eventually, grants_lock, load_quickly, start_loading, ttl};
 
 /// An observer that records `NoPersistence` warnings.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ async fn lock(redlock: &Redlock) {
 
 /// Acquires and releases a lock, retrying in case the TTL is too short for a loaded machine.
 async fn lock_with_retries(redlock: &Redlock) {
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         match redlock.lock("r").fenced().await {
             Ok(guard) => guard.release().await.is_released(),
             Err(_) => false,
@@ -82,7 +82,7 @@ async fn newly_started_volatile_server_warns_each_observer_once(adapter: Adapter
     lock(&second).await;
     assert_eq!(second_log.warnings().len(), 1);
     server.restart().unwrap();
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     lock(&first).await;
     assert_eq!(first_log.warnings().len(), 1);
 }
@@ -93,14 +93,14 @@ async fn volatile_server_restart_triggers_warning(adapter: Adapter) {
     let node = adapter.node(&server);
     let (redlock, log) = redlock(&node, ttl(2_000));
     assert!(grants_lock(&node).await);
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         node.info().volatile_uptime().unwrap() > Duration::from_secs(2)
     })
     .await;
     lock_with_retries(&redlock).await;
     assert_eq!(log.warnings(), Vec::<String>::new());
     server.restart().unwrap();
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     lock_with_retries(&redlock).await;
     // On a loaded machine, the uptime may already exceed the TTL.
     if node.info().volatile_uptime().unwrap() < Duration::from_secs(2) {
@@ -140,7 +140,7 @@ async fn persistent_and_quarantined_servers_cause_no_warning(adapter: Adapter) {
     let (redlock, log) = redlock(&node, ttl(60_000));
     lock(&redlock).await;
     persistent.restart().unwrap();
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     lock(&redlock).await;
     assert_eq!(log.warnings(), Vec::<String>::new());
 }
@@ -156,7 +156,7 @@ async fn server_loading_aof_causes_no_warning(adapter: Adapter) {
         assert_eq!(node.info().volatile_uptime(), None);
     }
     load_quickly(&server);
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     lock(&redlock).await;
     assert_eq!(
         (node.info().volatile_uptime(), log.warnings()),

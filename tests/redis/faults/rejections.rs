@@ -19,8 +19,8 @@ use redlocks_tests::{
 };
 
 use crate::support::{
-    HOUR, RECOVERY_TIMEOUT, exists, grants_lock, has_ttl, load_quickly, resource, start_loading,
-    token, ttl, until,
+    HOUR, RECOVERY_TIMEOUT, assert_eventually, exists, grants_lock, has_ttl, load_quickly,
+    resource, start_loading, token, ttl,
 };
 
 async fn acquire(node: &AnyNode) -> Result<Vote, NodeError> {
@@ -161,7 +161,7 @@ async fn demoted_master_is_rejected_until_promoted(adapter: Adapter) {
         );
     }
     server.promote().unwrap();
-    until(RECOVERY_TIMEOUT, || async { acquire(&node).await.is_ok() }).await;
+    assert_eventually(RECOVERY_TIMEOUT, || async { acquire(&node).await.is_ok() }).await;
 }
 
 each_adapter!(requests_to_replica_fail_even_if_acl_denies_info);
@@ -231,7 +231,7 @@ async fn server_with_failed_snapshot_rejects_acquire(adapter: Adapter) {
         .unwrap();
     fs::remove_dir_all(server.dir()).unwrap();
     server.cmd::<()>(&["BGSAVE"]).unwrap();
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         let info: String = server.cmd(&["INFO", "persistence"]).unwrap();
         info.contains("rdb_last_bgsave_status:err")
     })
@@ -260,7 +260,7 @@ async fn busy_server_rejects_acquire(adapter: Adapter) {
         });
         tokio::task::block_in_place(|| {
             tokio::runtime::Handle::current().block_on(async {
-                until(TEST_TIMEOUT, || async {
+                assert_eventually(TEST_TIMEOUT, || async {
                     let name = resource(&format!("{:?}", std::time::Instant::now()));
                     node.acquire(&name, &token("mine"), ttl(HOUR))
                         .await
@@ -315,7 +315,7 @@ async fn busy_server_does_not_bypass_settings_check(adapter: Adapter) {
         assert!(error.to_string().contains("BUSY"), "{error}");
         assert!(server_id.is_none());
     });
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         let error = acquire(&node).await.unwrap_err();
         assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
         error.to_string().contains("may evict held locks")
@@ -331,7 +331,7 @@ async fn loading_server_rejects_acquire(adapter: Adapter) {
     assert_acquire_fails(&node, "LOADING", (FailureKind::Rejected, Delivery::NotSent)).await;
     assert!(node.info().server_id().is_none());
     load_quickly(&server);
-    until(TEST_TIMEOUT, || async { acquire(&node).await.is_ok() }).await;
+    assert_eventually(TEST_TIMEOUT, || async { acquire(&node).await.is_ok() }).await;
     assert!(node.info().server_id().is_some());
 }
 

@@ -18,7 +18,8 @@ use redlock_testkit::NodeExt;
 use redlocks_tests::{Adapter, adapter::TEST_TIMEOUT, each_adapter, server::Server};
 
 use crate::support::{
-    HOUR, RECOVERY_TIMEOUT, assert_grants_after_restart, grants_lock, resource, token, ttl, until,
+    HOUR, RECOVERY_TIMEOUT, assert_eventually, assert_grants_after_restart, grants_lock, resource,
+    token, ttl,
 };
 
 each_adapter!(node_reconnects_after_restart_and_reports_new_server_id);
@@ -28,9 +29,9 @@ async fn node_reconnects_after_restart_and_reports_new_server_id(adapter: Adapte
     assert!(grants_lock(&node).await);
     let before = node.info().server_id();
     server.kill();
-    until(RECOVERY_TIMEOUT, || async { !grants_lock(&node).await }).await;
+    assert_eventually(RECOVERY_TIMEOUT, || async { !grants_lock(&node).await }).await;
     server.restart().unwrap();
-    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     assert!(node.info().server_id().is_some());
     assert_ne!(node.info().server_id(), before);
 }
@@ -48,7 +49,7 @@ async fn assert_reconnects_repeatedly(node: &dyn LockNode, server: &Server) {
         server
             .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
             .unwrap();
-        until(RECOVERY_TIMEOUT, || grants_lock(node)).await;
+        assert_eventually(RECOVERY_TIMEOUT, || grants_lock(node)).await;
     }
 }
 
@@ -91,7 +92,7 @@ async fn reconnect_attempts_are_rate_limited(adapter: Adapter) {
         assert!(join_all(requests).await.into_iter().all(|granted| !granted));
         tokio::task::yield_now().await;
     }
-    until(TEST_TIMEOUT, async || attempts.load(Ordering::Relaxed) > 0).await;
+    assert_eventually(TEST_TIMEOUT, async || attempts.load(Ordering::Relaxed) > 0).await;
     // Expect one initial attempt, plus at most one per 100 ms retry delay.
     let intervals = start.elapsed().as_millis() / 100;
     let attempts = attempts.load(Ordering::Relaxed) as u128;

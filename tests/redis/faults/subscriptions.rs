@@ -16,9 +16,9 @@ use redlocks_tests::{
 };
 
 use crate::support::{
-    HOUR, RECOVERY_TIMEOUT, grants_lock, load_quickly,
+    HOUR, RECOVERY_TIMEOUT, assert_eventually, grants_lock, load_quickly,
     notifications::{acquire_and_release, next, release_notification, subscribe},
-    resource, start_loading, subscribe_with_retries, token, ttl, until,
+    resource, start_loading, subscribe_with_retries, token, ttl,
 };
 
 each_adapter!(resp3 subscriptions_close_when_server_dies);
@@ -36,12 +36,12 @@ async fn subscriptions_close_when_server_dies(adapter: Adapter) {
     let error = subscribe(&node, "a").await.err().unwrap();
     assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
     server.restart().unwrap();
-    until(RECOVERY_TIMEOUT, || async {
+    assert_eventually(RECOVERY_TIMEOUT, || async {
         subscribe(&node, "a").await.is_ok()
     })
     .await;
     let mut notifications = subscribe(&node, "a").await.unwrap();
-    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     acquire_and_release(&node, "a").await;
     assert_eq!(next(&mut notifications).await, release_notification("a"));
 }
@@ -120,10 +120,10 @@ async fn subscribing_to_busy_server_is_a_transient_error(adapter: Adapter) {
             .cmd::<()>(&["PING"])
             .is_err_and(|error| error.to_string().contains("BUSY"))
     };
-    until(TEST_TIMEOUT, async || is_busy()).await;
+    assert_eventually(TEST_TIMEOUT, async || is_busy()).await;
     assert_transient_subscribe_error(&node).await;
     server.cmd::<()>(&["SCRIPT", "KILL"]).unwrap();
-    until(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
+    assert_eventually(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
 }
 
 each_adapter!(resp3 subscribing_at_maxclients_is_a_transient_error);
@@ -141,7 +141,7 @@ async fn subscribing_at_maxclients_is_a_transient_error(adapter: Adapter) {
     limit_clients(1);
     assert_transient_subscribe_error(&node).await;
     limit_clients(100);
-    until(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
+    assert_eventually(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
 }
 
 each_adapter!(resp3 subscribing_to_loading_server_is_not_a_permanent_error);
@@ -154,7 +154,7 @@ async fn subscribing_to_loading_server_is_not_a_permanent_error(adapter: Adapter
         assert!(!error.kind().is_permanent(), "{error}");
     }
     load_quickly(&server);
-    until(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
+    assert_eventually(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
 }
 
 each_adapter!(resp3 subscribing_to_dead_server_is_an_error);

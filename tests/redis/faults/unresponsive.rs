@@ -15,7 +15,9 @@ use redlocks_tests::{
 };
 use tokio::runtime::Builder;
 
-use crate::support::{HOUR, RECOVERY_TIMEOUT, exists, grants_lock, resource, token, ttl, until};
+use crate::support::{
+    HOUR, RECOVERY_TIMEOUT, assert_eventually, exists, grants_lock, resource, token, ttl,
+};
 
 const SHORT: Duration = Duration::from_millis(100);
 
@@ -33,7 +35,7 @@ async fn request_succeeds_after_server_idle_timeout(adapter: Adapter) {
         let node = adapter.node(&server);
         for _ in 0..3 {
             assert!(grants_lock(&node).await, "{}", server.url());
-            until(TEST_TIMEOUT, async || {
+            assert_eventually(TEST_TIMEOUT, async || {
                 server.connections().unwrap().is_empty()
             })
             .await;
@@ -62,10 +64,10 @@ async fn dead_connection_is_replaced_if_reconnect_succeeds(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = adapter.open(&proxy.url()).response_timeout(SHORT);
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     proxy.freeze();
     let start = Instant::now();
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     // The node must not reconnect too soon, or a new command could overtake one on the old
     // connection.
     assert!(
@@ -74,7 +76,7 @@ async fn dead_connection_is_replaced_if_reconnect_succeeds(adapter: Adapter) {
         start.elapsed()
     );
     proxy.deliver();
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         server.connections().unwrap().len() == 1
     })
     .await;
@@ -87,17 +89,17 @@ async fn requests_to_unresponsive_server_fail_fast(adapter: Adapter) {
         .node(&server)
         .response_timeout(SHORT)
         .connect_timeout(SHORT);
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     server.suspend();
     let name = resource("r");
     let mine = token("mine");
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
         (error.kind(), error.delivery()) == (FailureKind::Unreachable, Delivery::NotSent)
     })
     .await;
     server.resume();
-    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
 }
 
 each_adapter!(timed_out_requests_execute_once_and_in_order);
@@ -106,7 +108,7 @@ async fn timed_out_requests_execute_once_and_in_order(adapter: Adapter) {
     let node = adapter
         .node(&server)
         .response_timeout(Duration::from_millis(100));
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     let connection = server.connections().unwrap();
     let scripts = server.calls("evalsha").unwrap();
     let name = resource("r");
@@ -125,7 +127,7 @@ async fn timed_out_requests_execute_once_and_in_order(adapter: Adapter) {
     assert_eq!(error.kind(), FailureKind::TimedOut);
     server.resume();
 
-    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     assert!(
         !exists(&server, "r"),
         "the release was executed before its acquire"
@@ -152,15 +154,15 @@ async fn connection_survives_long_server_hang(adapter: Adapter) {
     let node = adapter
         .node(&server)
         .response_timeout(Duration::from_millis(100));
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     let connections = server.connections().unwrap();
     server.suspend();
     let is_unresponsive =
         async || node.inspect(&resource("r")).await.unwrap_err().kind() == FailureKind::Unreachable;
-    until(TEST_TIMEOUT, is_unresponsive).await;
+    assert_eventually(TEST_TIMEOUT, is_unresponsive).await;
     server.resume();
-    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, async || {
         server.connections().unwrap() == connections
     })
     .await;

@@ -13,7 +13,8 @@ use redlocks_tests::{
 
 use super::{node, open};
 use crate::support::{
-    HOUR, exists, grants_lock, record_commands, recorded_commands, resource, token, ttl, until,
+    HOUR, assert_eventually, exists, grants_lock, record_commands, recorded_commands, resource,
+    token, ttl,
 };
 
 /// Sends an acquire and cancels it before the reply arrives.
@@ -36,7 +37,7 @@ async fn cancelled_command_is_not_resent_after_restart() {
     send_and_drop(&node, "r").await;
     server.kill();
     server.restart().unwrap();
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     // Commands run in order, so all earlier ones have finished when this one returns.
     assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
     let keys: u64 = server.cmd(&["DBSIZE"]).unwrap();
@@ -62,13 +63,13 @@ async fn command_with_lost_reply_executes_once() {
     let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Closed, "{error}");
     assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
-    until(TEST_TIMEOUT, || async { node.inspect(&name).await.is_ok() }).await;
+    assert_eventually(TEST_TIMEOUT, || async { node.inspect(&name).await.is_ok() }).await;
     assert_eq!(recorded_commands(&server, "SET", "mine").len(), 1);
 
     drop_next_reply();
     let error = node.release(&name, &mine).await.unwrap_err();
     assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
-    until(TEST_TIMEOUT, || async { node.inspect(&name).await.is_ok() }).await;
+    assert_eventually(TEST_TIMEOUT, || async { node.inspect(&name).await.is_ok() }).await;
     assert!(!exists(&server, name.as_str()));
     assert_eq!(recorded_commands(&server, "EVALSHA", "mine").len(), 1);
 }

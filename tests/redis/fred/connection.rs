@@ -10,7 +10,7 @@ use redlocks::{
 };
 use redlocks_tests::{adapter::TEST_TIMEOUT, server::Server};
 
-use crate::support::{exists, until};
+use crate::support::{assert_eventually, exists};
 
 #[tokio::test]
 async fn error_from_another_command_is_not_mistaken_for_refusal() {
@@ -34,7 +34,7 @@ async fn error_from_another_command_is_not_mistaken_for_refusal() {
     }
     server.resume();
     let error = replies.await.1.unwrap_err();
-    until(TEST_TIMEOUT, async || exists(&server, "r")).await;
+    assert_eventually(TEST_TIMEOUT, async || exists(&server, "r")).await;
     assert!(
         matches!(
             error,

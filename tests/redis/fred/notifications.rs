@@ -14,9 +14,9 @@ use tokio::runtime::Handle;
 
 use super::{fake_pubsub, node, open};
 use crate::support::{
-    HOUR, grants_lock,
+    HOUR, assert_eventually, grants_lock,
     notifications::{Notifications, next, subscribe},
-    poll_and_drop, resource, subscribe_with_retries, token, ttl, until,
+    poll_and_drop, resource, subscribe_with_retries, token, ttl,
 };
 
 /// Acquires and releases a lock, and asserts that a notification arrives.
@@ -72,7 +72,7 @@ async fn rejected_subscription_does_not_affect_others() {
         // One connection for commands, and one for notifications.
         assert_eq!(server.connections().unwrap().len(), 2);
         drop((node, notifications));
-        until(TEST_TIMEOUT, || async {
+        assert_eventually(TEST_TIMEOUT, || async {
             server.connections().unwrap().is_empty()
         })
         .await;
@@ -223,7 +223,7 @@ async fn idle_subscriptions_stay_open() {
     let mut all = join_all(nodes.iter().map(|node| subscribe(node, "allowed"))).await;
     let before = server.calls("ping").unwrap();
     // Wait for a few of the nodes' periodic health checks.
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         server.calls("ping").unwrap() > before + 3
     })
     .await;
@@ -243,14 +243,14 @@ async fn subscriptions_close_on_reconnect_to_different_server() {
     servers[0]
         .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
         .unwrap();
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     assert_release_notifies(&node, "r", &mut notifications).await;
 
     proxy.redirect_to(&servers[1]);
     servers[0]
         .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
         .unwrap();
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     assert_eq!(next(&mut notifications).await, None);
     let mut notifications = subscribe(&node, "r").await.unwrap();
     assert_release_notifies(&node, "r", &mut notifications).await;
@@ -267,8 +267,8 @@ async fn dropped_subscriptions_leak_no_tasks_or_connections() {
     for polls in [0, 1, 2, 3, 10] {
         // Cancel the subscription before, during and after connecting.
         poll_and_drop(subscribe(&node, "r"), polls).await;
-        until(TEST_TIMEOUT, || async { tasks() <= baseline }).await;
-        until(TEST_TIMEOUT, || async {
+        assert_eventually(TEST_TIMEOUT, || async { tasks() <= baseline }).await;
+        assert_eventually(TEST_TIMEOUT, || async {
             server.connections().unwrap().len() == 1
         })
         .await;
@@ -278,8 +278,8 @@ async fn dropped_subscriptions_leak_no_tasks_or_connections() {
     drop(node);
     assert_release_notifies(&super::node(&server), "r", &mut notifications).await;
     drop(notifications);
-    until(TEST_TIMEOUT, || async { tasks() == 0 }).await;
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async { tasks() == 0 }).await;
+    assert_eventually(TEST_TIMEOUT, || async {
         server.connections().unwrap().is_empty()
     })
     .await;

@@ -8,12 +8,13 @@ use redlocks::{ReleaseOutcome, Renewal};
 use redlocks_tests::{
     FLUSH_TIMEOUT,
     server::{Server, Servers},
+    timeouts::wait_until,
 };
 use tokio::time::sleep;
 
 use super::{
     libraries::Libraries,
-    support::{LONG, wait_for_renewals, wait_until},
+    support::{LONG, wait_for_renewals},
 };
 
 /// Long enough that the server is killed well before the first renewal.
@@ -45,7 +46,7 @@ async fn assert_survives_crash(victim: usize) {
             .cmd::<bool>(&["EXISTS", "redlocks:queue:{r}"])
             .unwrap()
     };
-    wait_until("the other client is queued", || {
+    wait_until("the other client is queued", async || {
         servers.iter().all(has_waiter)
     })
     .await;
@@ -72,7 +73,10 @@ async fn late_refusal_of_stale_extension_does_not_lose_lock() {
     let redlock = builder.node_timeout(TTL / 5).build().unwrap();
     let guard = redlock.lock("r").await.unwrap();
     let has_key = |server: &Server| server.cmd::<bool>(&["EXISTS", "r"]).unwrap();
-    wait_until("all servers have the key", || servers.iter().all(has_key)).await;
+    wait_until("all servers have the key", async || {
+        servers.iter().all(has_key)
+    })
+    .await;
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     servers[2].cmd::<()>(&["DEL", "r"]).unwrap();
 
@@ -80,7 +84,7 @@ async fn late_refusal_of_stale_extension_does_not_lose_lock() {
     servers[0].cmd::<()>(&["PEXPIRE", "r", "100"]).unwrap();
     servers[0].suspend();
     guard.extend(10 * LONG).await.unwrap_err();
-    wait_until("the key is restored", || has_key(&servers[2])).await;
+    wait_until("the key is restored", async || has_key(&servers[2])).await;
     guard.extend(10 * LONG).await.unwrap();
 
     servers[0].resume();

@@ -10,11 +10,12 @@ use redlocks_tests::{
     contention::acquires_under_contention,
     server::{Direction, Flow, Proxy, Server, Servers},
     timeouts::LONG_ROUND_TRIP,
+    timeouts::wait_until,
 };
 
 use super::{
     libraries::Libraries,
-    support::{LONG, MS, NODE_TIMEOUT, count_keys, wait_until},
+    support::{LONG, MS, NODE_TIMEOUT, count_keys},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -22,7 +23,10 @@ async fn processes_acquire_in_fifo_order() {
     let servers = Servers::start(3).unwrap();
     let holder = Libraries::RedisRs.redlock(&servers);
     let guard = holder.lock("r").fenced().await.unwrap();
-    wait_until("all servers have the lock", || count_keys(&servers) == 6).await;
+    wait_until("all servers have the lock", async || {
+        count_keys(&servers) == 6
+    })
+    .await;
     let delayed = |server| {
         let proxy = Proxy::start(server).unwrap();
         proxy.set(Direction::Replies, Flow::Delay(LONG_ROUND_TRIP));
@@ -45,7 +49,7 @@ async fn processes_acquire_in_fifo_order() {
                 .unwrap()
                 == number
         };
-        wait_until("the process is in the queue", || {
+        wait_until("the process is in the queue", async || {
             servers.iter().all(has_joined)
         })
         .await;
@@ -67,7 +71,10 @@ async fn processes_acquire_in_fifo_order() {
         fences.is_sorted_by(|earlier, later| earlier < later),
         "{fences:?}"
     );
-    wait_until("only the counters are left", || count_keys(&servers) == 3).await;
+    wait_until("only the counters are left", async || {
+        count_keys(&servers) == 3
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -14,11 +14,12 @@ use redlocks_tests::{
     FLUSH_TIMEOUT,
     history::{History, Outcome, Update},
     server::{Options, Servers},
+    timeouts::wait_until,
 };
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
-    support::{LONG, MS, wait_until},
+    support::{LONG, MS},
 };
 
 /// Repeatedly acquires the lock and increments a counter.
@@ -96,7 +97,10 @@ async fn mutual_exclusion_holds_across_server_pauses_and_restarts(libraries: Lib
         // Let the clients recover before the next fault, however slow the machine is.
         let before = history.holds();
         for holds in before..=before + 10 {
-            wait_until("the lock is acquired again", || history.holds() > holds).await;
+            wait_until("the lock is acquired again", async || {
+                history.holds() > holds
+            })
+            .await;
         }
     }
     done.store(true, Ordering::Relaxed);

@@ -6,11 +6,11 @@ use std::{
 };
 
 use redlocks::Renewal;
-use redlocks_tests::FLUSH_TIMEOUT;
+use redlocks_tests::{FLUSH_TIMEOUT, timeouts::wait_until};
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
-    support::{MS, count_keys, five_servers, wait_until},
+    support::{MS, count_keys, five_servers},
 };
 
 also_with_mixed_libraries!(
@@ -47,12 +47,15 @@ async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
             .map(|guard| guard.lease().valid_until())
             .collect();
         for (guard, end) in guards.iter().zip(ends) {
-            wait_until("each lock is renewed", || guard.lease().valid_until() > end).await;
+            wait_until("each lock is renewed", async || {
+                guard.lease().valid_until() > end
+            })
+            .await;
         }
     }
     let held = start.elapsed();
     let used = cpu_time() - before;
-    wait_until("the renewals reach the first server", || {
+    wait_until("the renewals reach the first server", async || {
         renewed() - earlier >= locks as u64
     })
     .await;

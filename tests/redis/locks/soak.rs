@@ -14,12 +14,13 @@ use redlocks::Redlock;
 use redlocks_tests::{
     FLUSH_TIMEOUT,
     server::{Options, Server, Servers},
+    timeouts::wait_until,
 };
 use tokio::{runtime::Handle, task::JoinSet};
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
-    support::{LONG, MS, count_keys, five_servers, wait_until},
+    support::{LONG, MS, count_keys, five_servers},
 };
 
 /// State shared by all tasks.
@@ -151,7 +152,10 @@ async fn soak(libraries: Libraries, seconds: u64) {
         fail_two_servers(&mut servers, rounds).await;
         rounds += 1;
         for count in before..before + MIN_ACQUIRED / 5 {
-            wait_until("another lock is acquired", || shared.acquired() > count).await;
+            wait_until("another lock is acquired", async || {
+                shared.acquired() > count
+            })
+            .await;
         }
     }
     shared.done.store(true, Ordering::Relaxed);

@@ -1,9 +1,12 @@
 //! Provides server setup, timeouts and polling helpers for the lock tests.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redlocks::{Guard, Redlock};
-use redlocks_tests::server::{Server, Servers};
+use redlocks_tests::{
+    server::{Server, Servers},
+    timeouts::wait_until,
+};
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 /// A node timeout that a healthy server meets even on a loaded machine.
@@ -19,23 +22,11 @@ pub(crate) fn five_servers() -> Servers {
 pub(crate) async fn wait_for_renewals(guard: &Guard, count: usize) {
     for _ in 0..count {
         let end = guard.lease().valid_until();
-        let is_renewed = || {
+        let is_renewed = async || {
             guard.check().unwrap();
             guard.lease().valid_until() != end
         };
         wait_until("the lock is renewed", is_renewed).await;
-    }
-}
-
-/// Polls until `condition` holds, panicking after [`LONG`].
-pub(crate) async fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(
-            start.elapsed() < LONG,
-            "timed out after {LONG:?} waiting until {description}"
-        );
-        tokio::time::sleep(10 * MS).await;
     }
 }
 

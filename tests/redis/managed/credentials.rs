@@ -18,10 +18,11 @@ use redlocks_tests::{
     adapter::{AnyNode, TEST_TIMEOUT, any_node, with_test_timeouts},
     each_adapter,
     server::{Cluster, Options, Sentinel, Server},
+    timeouts::wait_until,
 };
 use tokio::{sync::watch, time::timeout};
 
-use super::support::{cluster_url, has_subscriber, redlock, sentinel_url, until};
+use super::support::{cluster_url, has_subscriber, redlock, sentinel_url};
 
 /// A credentials provider that supplies the `app` user's current password to either client library.
 #[derive(Clone, Debug)]
@@ -162,14 +163,14 @@ async fn assert_lock_survives(
             .iter()
             .find_map(|server| server.cmd::<i64>(&["PEXPIRETIME", "r"]).ok())
     };
-    until("the waiter has subscribed", is_waiting).await;
+    wait_until("the waiter has subscribed", is_waiting).await;
     for number in 1..=3 {
         let password = format!("secret-{number}");
         servers.iter().for_each(|server| rotate(server, &password));
         passwords.current.send_replace(password);
         let before = expiry();
-        until("the lock is renewed", async || expiry() > before).await;
-        until("the waiter has resubscribed", is_waiting).await;
+        wait_until("the lock is renewed", async || expiry() > before).await;
+        wait_until("the waiter has resubscribed", is_waiting).await;
         assert!(guard.is_valid() && !waiter.is_finished());
     }
     assert!(guard.release().await.is_released());
@@ -204,14 +205,14 @@ async fn auth_failure_is_permanent_only_on_first_connection(adapter: Adapter) {
         "{error:?}"
     );
     let name = Resource::new("r").unwrap();
-    until("authentication fails", async || {
+    wait_until("authentication fails", async || {
         let error = node.inspect(&name).await.unwrap_err();
         assert!(!error.kind().is_permanent(), "{error}");
         error.kind() == FailureKind::Rejected
     })
     .await;
     passwords.current.send_replace("secret-1".to_owned());
-    until("the node has authenticated", async || {
+    wait_until("the node has authenticated", async || {
         node.inspect(&name).await.is_ok()
     })
     .await;
@@ -234,7 +235,7 @@ async fn open_connection_reauthenticates(adapter: Adapter) {
         .cmd::<()>(&["ACL", "SETUSER", "app", ">secret-1"])
         .unwrap();
     passwords.current.send_replace("secret-1".to_owned());
-    until("the connection has reauthenticated", async || {
+    wait_until("the connection has reauthenticated", async || {
         server.calls("auth").unwrap() > auths
     })
     .await;
@@ -253,7 +254,7 @@ async fn dropping_node_drops_credentials_provider(adapter: Adapter) {
     node.check().await.unwrap();
     assert!(passwords.current.sender_count() > 1);
     drop(node);
-    until("no task uses the provider", async || {
+    wait_until("no task uses the provider", async || {
         passwords.current.sender_count() == 1
     })
     .await;

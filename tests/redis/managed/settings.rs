@@ -15,10 +15,11 @@ use redlocks_tests::{
     adapter::TEST_TIMEOUT,
     each_adapter,
     server::{Options, Server},
+    timeouts::wait_until,
 };
 use tokio::time::timeout;
 
-use super::support::{redlock, until};
+use super::support::redlock;
 
 fn evicting_server() -> Server {
     let settings = ["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"];
@@ -105,7 +106,7 @@ async fn eviction_policy_change_warns_after_reconnect(adapter: Adapter) {
     server
         .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
         .unwrap();
-    until("the lock is extended", async || {
+    wait_until("the lock is extended", async || {
         guard.extend(TEST_TIMEOUT).await.is_ok()
     })
     .await;

@@ -1,4 +1,4 @@
-//! Provides client, URL and polling helpers for the managed Redis and cluster tests.
+//! Provides client and URL helpers for the managed Redis, Cluster and Sentinel tests.
 
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use redlocks_tests::{
     adapter::TEST_TIMEOUT,
     server::{Cluster, Sentinel, Server},
 };
-use tokio::time::{Instant, sleep};
 
 pub(crate) fn hour() -> Ttl {
     Ttl::new(Duration::from_secs(3600)).unwrap()
@@ -48,17 +47,6 @@ pub(crate) fn has_subscriber(server: &Server) -> bool {
         .cmd::<Vec<String>>(&["PUBSUB", "CHANNELS", "redlocks:*"])
         .unwrap()
         .is_empty()
-}
-
-pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !condition().await {
-        assert!(
-            start.elapsed() < TEST_TIMEOUT,
-            "timed out waiting until {what}"
-        );
-        sleep(Duration::from_millis(10)).await;
-    }
 }
 
 /// Asserts that a lock/unlock cycle like the one in the README succeeds.

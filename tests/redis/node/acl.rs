@@ -7,7 +7,7 @@ use redlocks_tests::{Adapter, adapter::TEST_TIMEOUT, each_adapter, server::Serve
 
 use crate::{
     connections::kind::{Kind, Timeouts},
-    support::{HOUR, resource, token, ttl, until},
+    support::{HOUR, assert_eventually, resource, token, ttl},
 };
 
 /// Runs the documented `ACL SETUSER` commands for `user` and returns a URL with its credentials.
@@ -73,7 +73,7 @@ async fn use_locks<N: LockNode>(
     let holder = clients[0].lock(name).fenced().await.unwrap();
     let other = clients[1].lock(name).timeout(TEST_TIMEOUT);
     let waiting = tokio::spawn(async move { other.await.map(drop) });
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         let channels: Vec<String> = server.cmd(&["PUBSUB", "CHANNELS", "*"]).unwrap();
         !channels.is_empty()
     })

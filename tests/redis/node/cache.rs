@@ -9,7 +9,7 @@ use redlocks_tests::{
     server::{Options, Server},
 };
 
-use crate::support::{HOUR, has_ttl, pttl, ttl, until};
+use crate::support::{HOUR, assert_eventually, has_ttl, pttl, ttl};
 
 fn cache(adapter: Adapter, server: &Server) -> ServerCache<AnyConnection> {
     ServerCache::from_node(adapter.node(server))
@@ -47,7 +47,7 @@ async fn cached_value_expires(adapter: Adapter) {
     cache.write("k", b"v", ttl(HOUR)).await.unwrap();
     assert!(has_ttl(&server, "redlocks:cache:k", HOUR));
     cache.write("k", b"v", ttl(1)).await.unwrap();
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         cache.read("k").await.unwrap().is_none()
     })
     .await;
@@ -99,7 +99,7 @@ async fn cache_fails_while_server_is_down_then_reconnects(adapter: Adapter) {
         );
     }
     server.restart().unwrap();
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         cache.read("k").await.is_ok_and(|value| value.is_none())
     })
     .await;

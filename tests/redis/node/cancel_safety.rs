@@ -8,7 +8,7 @@ use redlock_testkit::NodeExt;
 use redlocks_tests::{Adapter, adapter::TEST_TIMEOUT, each_adapter, server::Server};
 use tokio::runtime::Handle;
 
-use crate::support::{HOUR, grants_lock, poll_and_drop, resource, token, ttl, until};
+use crate::support::{HOUR, assert_eventually, grants_lock, poll_and_drop, resource, token, ttl};
 
 each_adapter!(requests_are_cancel_safe_at_every_poll);
 async fn requests_are_cancel_safe_at_every_poll(adapter: Adapter) {
@@ -47,7 +47,7 @@ async fn dropping_node_closes_connection_to_unresponsive_server(adapter: Adapter
     drop(node);
     tokio::task::yield_now().await;
     server.resume();
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         server.connections().unwrap().is_empty()
     })
     .await;
@@ -102,9 +102,9 @@ async fn dropping_last_clone_stops_tasks_and_closes_connections(adapter: Adapter
         drop(node);
         poll_and_drop(last.inspect(&resource("r")), 3).await;
         drop(last);
-        until(TEST_TIMEOUT, || async { tasks() == 0 }).await;
+        assert_eventually(TEST_TIMEOUT, || async { tasks() == 0 }).await;
         if round < 3 {
-            until(TEST_TIMEOUT, || async {
+            assert_eventually(TEST_TIMEOUT, || async {
                 server.connections().unwrap().is_empty()
             })
             .await;

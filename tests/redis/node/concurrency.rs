@@ -17,8 +17,8 @@ use redlocks_tests::{
 use tokio::time::timeout;
 
 use crate::support::{
-    HOUR, assert_unpolled_requests_do_not_block, exists, node_with_acl, poll_and_drop, resource,
-    token, ttl, until,
+    HOUR, assert_eventually, assert_unpolled_requests_do_not_block, exists, node_with_acl,
+    poll_and_drop, resource, token, ttl,
 };
 
 const TOKEN: &str = "a secret token";
@@ -165,7 +165,7 @@ async fn node_reconnects_when_connection_dies_under_load(adapter: Adapter) {
     let node = connected(node.response_timeout(Duration::from_secs(2))).await;
     proxy.freeze();
     assert!(burst(&node, acquire()).await.iter().all(Result::is_err));
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         burst(&node, acquire()).await.iter().all(Result::is_ok)
     })
     .await;

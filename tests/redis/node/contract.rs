@@ -13,8 +13,8 @@ use redlocks_tests::{
 };
 
 use crate::support::{
-    HOUR, grants_lock, has_ttl, pttl, record_commands, recorded_commands, resource, token, ttl,
-    until,
+    HOUR, assert_eventually, grants_lock, has_ttl, pttl, record_commands, recorded_commands,
+    resource, token, ttl,
 };
 
 /// Asserts that the latest `SET` in the slow log is an acquire with a TTL of `millis`.
@@ -266,7 +266,7 @@ async fn url_selects_resp_version(adapter: Adapter) {
     };
     assert!(node_client.contains(expected), "{node_client}");
     drop(node);
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         server.connections().unwrap().is_empty()
     })
     .await;

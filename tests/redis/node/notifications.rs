@@ -14,11 +14,11 @@ use redlocks_tests::{
 use tokio::{runtime::Builder, time::timeout};
 
 use crate::support::{
-    HOUR, exists, grants_lock, node_with_acl,
+    HOUR, assert_eventually, exists, grants_lock, node_with_acl,
     notifications::{
         acquire_and_release, next, release_notification, subscribe, subscribed_connections,
     },
-    poll_and_drop, resource, token, ttl, until,
+    poll_and_drop, resource, token, ttl,
 };
 
 each_adapter!(resp3 failed_release_sends_no_notification);
@@ -121,10 +121,10 @@ async fn subscribers_share_one_connection(adapter: Adapter) {
             .unwrap()
             .len()
     };
-    until(TEST_TIMEOUT, || async { channels() == 1 }).await;
+    assert_eventually(TEST_TIMEOUT, || async { channels() == 1 }).await;
     assert_eq!(subscribed_connections(&server), 1);
     drop(last);
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         server.connections().unwrap().len() == 1
     })
     .await;
@@ -176,7 +176,7 @@ async fn documented_acl_allows_notifications(adapter: Adapter) {
     acquire_and_release(&node, "r").await;
     assert_eq!(next(&mut notifications).await, release_notification("r"));
     drop(notifications);
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         subscribed_connections(&server) == 0
     })
     .await;
@@ -217,7 +217,7 @@ async fn subscribe_is_cancel_safe_at_every_poll(adapter: Adapter) {
             break;
         }
     }
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         subscribed_connections(&server) == 0
     })
     .await;
@@ -245,7 +245,7 @@ fn resubscribing_works_after_owning_runtime_shuts_down(adapter: Adapter) {
     first.shutdown_timeout(TEST_TIMEOUT);
     second.block_on(async {
         assert_eq!(next(&mut shared).await, None);
-        until(TEST_TIMEOUT, || async {
+        assert_eventually(TEST_TIMEOUT, || async {
             subscribed_connections(&server) == 0
         })
         .await;
@@ -277,7 +277,7 @@ async fn no_notification_is_lost_under_subscriber_churn(adapter: Adapter) {
         .iter()
         .flat_map(|name| (0..4).map(|_| subscriber(name.clone())));
     timeout(TEST_TIMEOUT, join_all(subscribers)).await.unwrap();
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         subscribed_connections(&server) == 0
     })
     .await;
@@ -321,7 +321,7 @@ async fn subscription_renews_its_flag_and_closes_if_renewal_fails(adapter: Adapt
     let stream = node.subscribe_to(&resource("r"), None).await.unwrap();
     assert!(server.cmd::<bool>(&["DEL", FLAG]).unwrap());
     // The flag must be renewed even though nothing polls the stream.
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         (1..=10_000).contains(&server.cmd::<i64>(&["PTTL", FLAG]).unwrap())
     })
     .await;
@@ -340,5 +340,5 @@ async fn subscriber_flag_expires_after_drop(adapter: Adapter) {
     let stream = node.subscribe_to(&resource("r"), None).await.unwrap();
     assert_eq!(keys(), 1);
     drop(stream);
-    until(TEST_TIMEOUT, async || keys() == 0).await;
+    assert_eventually(TEST_TIMEOUT, async || keys() == 0).await;
 }

@@ -15,7 +15,7 @@ use redlocks_tests::{
     server::{Options, Server},
 };
 
-use crate::support::{HOUR, exists, has_ttl, resource, token, ttl, until};
+use crate::support::{HOUR, assert_eventually, exists, has_ttl, resource, token, ttl};
 
 const EPOCH: &str = "redlocks:epoch";
 
@@ -133,7 +133,7 @@ async fn server_votes_after_quarantine_elapses(adapter: Adapter) {
     let error = node.acquire(&name, &mine, ttl(900)).await.unwrap_err();
     assert!(is_quarantined(&error), "{error}");
     let remaining = error.quarantine().unwrap();
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         node.acquire(&name, &mine, ttl(900)).await.is_ok()
     })
     .await;
@@ -144,7 +144,7 @@ async fn server_votes_after_quarantine_elapses(adapter: Adapter) {
         elapsed + tolerance >= remaining && elapsed >= Duration::from_millis(900),
         "{elapsed:?} {remaining:?}"
     );
-    until(TEST_TIMEOUT, async || other.check().await.is_ok()).await;
+    assert_eventually(TEST_TIMEOUT, async || other.check().await.is_ok()).await;
 }
 
 each_adapter!(restart_flush_or_server_replacement_starts_quarantine);
@@ -183,7 +183,7 @@ async fn restart_flush_or_server_replacement_starts_quarantine(adapter: Adapter)
     assert!(try_acquire(&node, "before").await.is_ok());
     server.restart().unwrap();
     // The quarantine applies to existing nodes as well as new ones.
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         try_acquire(&node, "r")
             .await
             .is_err_and(|error| error.kind() == FailureKind::Quarantined)

@@ -7,7 +7,7 @@ use redlock_testkit::NodeExt;
 use redlocks_tests::{Adapter, adapter::TEST_TIMEOUT, each_adapter, server::Options};
 use tokio::time::timeout;
 
-use crate::support::{RECOVERY_TIMEOUT, grants_lock, resource, until};
+use crate::support::{RECOVERY_TIMEOUT, assert_eventually, grants_lock, resource};
 
 each_adapter!(untrusted_tls_certificate_is_rejected);
 async fn untrusted_tls_certificate_is_rejected(adapter: Adapter) {
@@ -49,8 +49,8 @@ async fn tls_node_locks_subscribes_and_reconnects(adapter: Adapter) {
             .unwrap()
             .is_none()
     );
-    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
-    until(RECOVERY_TIMEOUT, || async {
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(RECOVERY_TIMEOUT, || async {
         node.subscribe_to(&name, None).await.is_ok()
     })
     .await;

@@ -10,7 +10,7 @@ use redlocks_tests::{
     server::{Options, Server},
 };
 
-use crate::support::{assert_url_problem, grants_lock, until};
+use crate::support::{assert_eventually, assert_url_problem, grants_lock};
 
 fn label(adapter: Adapter, url: &str) -> String {
     adapter.try_open(url).unwrap().label().to_owned()
@@ -150,7 +150,7 @@ async fn url_selects_socket_user_database_and_protocol(adapter: Adapter) {
             "{url}: {node_client}"
         );
         drop(node);
-        until(TEST_TIMEOUT, || async {
+        assert_eventually(TEST_TIMEOUT, || async {
             server.connections().unwrap().is_empty()
         })
         .await;

@@ -19,7 +19,7 @@ use redlocks_tests::{
 use tokio::time::timeout;
 
 use super::multiplexed;
-use crate::support::{HOUR, exists, has_ttl, pttl, resource, token, ttl, until};
+use crate::support::{HOUR, assert_eventually, exists, has_ttl, pttl, resource, token, ttl};
 
 /// Opens a node whose signals outlive the test.
 fn node(server: &Server) -> PythonLockNode {
@@ -49,7 +49,7 @@ async fn blocked_client(server: &Server) -> tokio::task::JoinHandle<bool> {
             .query_async::<(String, String)>(&mut connection);
         woken.await.unwrap() == ("lock-signal:r".into(), "1".into())
     });
-    until(TEST_TIMEOUT, async || blocked(server) > before).await;
+    assert_eventually(TEST_TIMEOUT, async || blocked(server) > before).await;
     waiting
 }
 
@@ -123,7 +123,7 @@ async fn release_leaves_one_signal_with_configured_ttl() {
             }
         }
     }
-    until(TEST_TIMEOUT, async || server.keys().unwrap().is_empty()).await;
+    assert_eventually(TEST_TIMEOUT, async || server.keys().unwrap().is_empty()).await;
 }
 
 #[tokio::test]
@@ -303,7 +303,7 @@ async fn waiter_polls_until_lock_without_expiry_is_released() {
     let lock = redlock(&server).lock("r");
     server.cmd::<()>(&["SET", "lock:r", "theirs"]).unwrap();
     let waiting = tokio::spawn(async move { lock.timeout(TEST_TIMEOUT).await });
-    until(TEST_TIMEOUT, async || server.calls("set").unwrap() > 2).await;
+    assert_eventually(TEST_TIMEOUT, async || server.calls("set").unwrap() > 2).await;
     assert!(!waiting.is_finished());
     server.cmd::<()>(&["DEL", "lock:r"]).unwrap();
     waiting.await.unwrap().unwrap().release().await;

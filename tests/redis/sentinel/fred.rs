@@ -12,7 +12,9 @@ use redlocks_tests::{
 };
 use tokio::task::spawn_blocking;
 
-use crate::support::{HOUR, RECOVERY_TIMEOUT, exists, grants_lock, resource, token, ttl, until};
+use crate::support::{
+    HOUR, RECOVERY_TIMEOUT, assert_eventually, exists, grants_lock, resource, token, ttl,
+};
 
 /// Starts a password-protected master and one sentinel, which requires `password` if given.
 async fn start_with_passwords(replicas: usize, password: Option<&str>) -> Sentinel {
@@ -69,7 +71,7 @@ async fn new_master_votes_after_failover() {
     });
     let deployment = deployment.await.unwrap();
     let replica = deployment.master().unwrap();
-    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     assert_ne!(node.info().server_id(), before);
     let name = resource("r");
     let mine = token("mine");
@@ -124,7 +126,7 @@ async fn missing_password_unknown_name_and_unreachable_sentinel_are_errors() {
     }
     drop(node);
     let master = deployment.master().unwrap();
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         master.connections().unwrap().len() <= SENTINEL_CONNECTIONS
     })
     .await;
@@ -144,7 +146,7 @@ async fn master_discovery_tolerates_unresponsive_sentinel() {
         ];
         // Keep the short default timeouts so that the node gives up on the first sentinel quickly.
         let node = open_with_credentials(Sentinel::NAME, &urls);
-        until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+        assert_eventually(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     }
 }
 

@@ -18,15 +18,15 @@ use redlocks_tests::{
 use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::support::{
-    HOUR, RECOVERY_TIMEOUT, exists, grants_lock, resource, subscribe_with_retries, token, ttl,
-    until,
+    HOUR, RECOVERY_TIMEOUT, assert_eventually, exists, grants_lock, resource,
+    subscribe_with_retries, token, ttl,
 };
 
 each_adapter!(promoted_replica_votes_after_failover);
 async fn promoted_replica_votes_after_failover(adapter: Adapter) {
     let mut deployment = Sentinel::start(1, 3).unwrap();
     let node = adapter.sentinel(&deployment);
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     let before = node.info().server_id();
     assert!(before.is_some());
     // The node sends no requests during the failover.
@@ -35,7 +35,7 @@ async fn promoted_replica_votes_after_failover(adapter: Adapter) {
         deployment
     });
     let deployment = deployment.await.unwrap();
-    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     assert_ne!(node.info().server_id(), before);
     let name = resource("after");
     node.acquire(&name, &token("mine"), ttl(HOUR))
@@ -52,7 +52,7 @@ async fn assert_recovers_after(node: &AnyNode, event: impl FnOnce() + Send + 'st
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     task.await.unwrap();
-    until(RECOVERY_TIMEOUT, || grants_lock(node)).await;
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock(node)).await;
 }
 
 each_adapter!(node_follows_failover_from_unresponsive_master);
@@ -62,7 +62,7 @@ async fn node_follows_failover_from_unresponsive_master(adapter: Adapter) {
     let node = adapter
         .sentinel(&deployment)
         .response_timeout(Duration::from_millis(500));
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     let before = node.info().server_id();
     let shared = Arc::clone(&deployment);
     assert_recovers_after(&node, move || {
@@ -82,7 +82,7 @@ async fn node_follows_failover_while_former_master_still_grants_locks(adapter: A
             .unwrap(),
     );
     let node = adapter.sentinel(&deployment);
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     let before = node.info().server_id();
     let shared = Arc::clone(&deployment);
     assert_recovers_after(&node, move || {
@@ -93,7 +93,7 @@ async fn node_follows_failover_while_former_master_still_grants_locks(adapter: A
     .await;
     // The node must react to the sentinels' announcement. The deadline is short because after about
     // ten seconds, polling or the former master's demotion would make it switch anyway.
-    until(Duration::from_secs(5), || async {
+    assert_eventually(Duration::from_secs(5), || async {
         grants_lock(&node).await && node.info().server_id() != before
     })
     .await;
@@ -105,7 +105,7 @@ async fn brief_master_pause_preserves_connection_and_command_order(adapter: Adap
     let node = adapter
         .sentinel(&deployment)
         .response_timeout(Duration::from_millis(50));
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     let master = deployment.master().unwrap();
     let connections = || -> Vec<u64> {
         let clients: String = master.cmd(&["CLIENT", "LIST", "TYPE", "normal"]).unwrap();
@@ -126,7 +126,7 @@ async fn brief_master_pause_preserves_connection_and_command_order(adapter: Adap
     // Wait long enough for an unwanted reconnect to show up.
     tokio::time::sleep(Duration::from_millis(400)).await;
     master.resume();
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     assert!(
         !exists(master, "r"),
         "the release was executed before its acquire"
@@ -142,12 +142,12 @@ async fn master_discovery_tolerates_unresponsive_and_dead_sentinels(adapter: Ada
     deployment.sentinels()[1].kill();
     for _ in 0..3 {
         let node = adapter.sentinel(&deployment);
-        until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+        assert_eventually(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
     }
     // With only a minority of sentinels responding, the lookup waits two seconds for the rest.
     deployment.sentinels()[2].suspend();
     let node = adapter.sentinel(&deployment);
-    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
 }
 
 each_adapter!(dropping_node_closes_sentinel_connections);
@@ -158,10 +158,10 @@ async fn dropping_node_closes_sentinel_connections(adapter: Adapter) {
     let clients = || -> String { sentinel.cmd(&["CLIENT", "LIST"]).unwrap() };
     let count = |field| clients().matches(field).count();
     let connections = || [count("cmd=sentinel"), count(" sub=1 ")];
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
-    until(TEST_TIMEOUT, async || connections() == [1, 1]).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, async || connections() == [1, 1]).await;
     drop(node);
-    until(TEST_TIMEOUT, async || connections() == [0, 0]).await;
+    assert_eventually(TEST_TIMEOUT, async || connections() == [0, 0]).await;
 }
 
 each_adapter!(waiters_open_no_extra_sentinel_connections);
@@ -176,7 +176,7 @@ async fn waiters_open_no_extra_sentinel_connections(adapter: Adapter) {
         sentinel.cmd::<u64>(&["CLIENT", "ID"]).unwrap() - own
     };
     let before = opened();
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     for _ in 0..3 {
         drop(subscribe_with_retries(&node, "r").await);
         // Give the node time to close its idle pub/sub connection to the master.
@@ -213,7 +213,7 @@ async fn subscriptions_move_to_new_master_after_manual_failover(adapter: Adapter
     // Both nodes subscribe, but only `active` also sends requests.
     let active = adapter.sentinel(&deployment);
     let passive = adapter.sentinel(&deployment);
-    until(TEST_TIMEOUT, || grants_lock(&active)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&active)).await;
     let name = resource("r");
     let mut all = [
         subscribe_with_retries(&active, "r").await,
@@ -234,7 +234,7 @@ async fn subscriptions_move_to_new_master_after_manual_failover(adapter: Adapter
     }
     for node in [&active, &passive] {
         // Reconnect for commands first, since doing so may close the subscriptions again.
-        until(TEST_TIMEOUT, || grants_lock(node)).await;
+        assert_eventually(TEST_TIMEOUT, || grants_lock(node)).await;
         let mut notifications = subscribe_with_retries(node, "r").await;
         let master = deployment.master().unwrap();
         let channels: Vec<String> = master.cmd(&["PUBSUB", "CHANNELS", "redlocks:*"]).unwrap();
@@ -279,7 +279,7 @@ async fn subscriptions_to_healthy_former_master_are_closed(adapter: Adapter) {
         None
     );
     // Try to acquire before resubscribing, as a waiter would.
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         grants_lock(&node).await && other.calls("set").unwrap() > 0
     })
     .await;
@@ -300,7 +300,7 @@ async fn start(adapter: Adapter) -> (Arc<Sentinel>, AnyNode) {
         .await
         .unwrap();
     let node = adapter.sentinel(&deployment);
-    until(TEST_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     (Arc::new(deployment), node)
 }
 
@@ -324,7 +324,7 @@ async fn subscriptions_close_on_failover_and_resume_on_new_master(adapter: Adapt
         None
     );
     task.await.unwrap();
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         let Ok(mut notifications) = node.subscribe_to(&name, None).await else {
             return false;
         };
@@ -357,14 +357,14 @@ async fn quarantine_after_failover_waits_for_lost_locks_to_expire(adapter: Adapt
         .sentinel(&deployment)
         .restart_policy(policy)
         .unwrap();
-    until(TEST_TIMEOUT, async || quarantining.check().await.is_ok()).await;
+    assert_eventually(TEST_TIMEOUT, async || quarantining.check().await.is_ok()).await;
 
     let [given, kept] = ["given", "kept"].map(resource);
     let mine = token("mine");
     let theirs = token("theirs");
     let acquired_at = Instant::now();
     for (node, name) in [(&trusting, &given), (&quarantining, &kept)] {
-        until(TEST_TIMEOUT, async || {
+        assert_eventually(TEST_TIMEOUT, async || {
             node.acquire(name, &mine, max_ttl).await.is_ok()
         })
         .await;
@@ -384,7 +384,7 @@ async fn quarantine_after_failover_waits_for_lost_locks_to_expire(adapter: Adapt
             Ok(Vote::Granted { .. })
         )
     };
-    until(TEST_TIMEOUT, granted).await;
+    assert_eventually(TEST_TIMEOUT, granted).await;
     let mut quarantined = 0;
     loop {
         match quarantining.acquire(&kept, &theirs, max_ttl).await {

@@ -9,7 +9,9 @@ use redlocks_tests::{
     server::{Options, Sentinel},
 };
 
-use crate::support::{HOUR, RECOVERY_TIMEOUT, exists, grants_lock, resource, token, ttl, until};
+use crate::support::{
+    HOUR, RECOVERY_TIMEOUT, assert_eventually, exists, grants_lock, resource, token, ttl,
+};
 
 fn open(url: &str) -> RedisNode {
     with_test_timeouts(RedisNode::open(url).unwrap())
@@ -35,7 +37,7 @@ async fn unreachable_sentinel_and_unknown_master_name_are_errors() {
         "{error}"
     );
     deployment.sentinels()[0].restart().unwrap();
-    until(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
+    assert_eventually(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
 
     let unknown = open(&sentinel_url("unknown", &deployment.urls()));
     let error = unknown.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
@@ -80,13 +82,13 @@ async fn sentinel_majority_must_agree_on_master() {
             .await
     };
     // Retry both checks, because on a loaded machine a sentinel may respond too late to count.
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         acquire(&urls[..2], "tie")
             .await
             .is_err_and(|error| error.to_string().contains("disagree"))
     })
     .await;
-    until(TEST_TIMEOUT, || async {
+    assert_eventually(TEST_TIMEOUT, || async {
         acquire(&urls, "r").await.is_ok() && one.master().is_ok_and(|master| exists(master, "r"))
     })
     .await;

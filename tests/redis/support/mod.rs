@@ -196,7 +196,7 @@ pub(crate) async fn list_locks(node: &dyn LockNode, prefix: &str) -> BTreeMap<St
 }
 
 /// Calls `probe` until it returns `true`. Panics after `limit`.
-pub(crate) async fn until<F, P>(limit: Duration, mut probe: P)
+pub(crate) async fn assert_eventually<F, P>(limit: Duration, mut probe: P)
 where
     F: Future<Output = bool>,
     P: FnMut() -> F,

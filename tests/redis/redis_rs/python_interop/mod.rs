@@ -13,7 +13,7 @@ use redlocks::redis_rs::{PythonLockNode, RedisNode};
 use redlocks_tests::{adapter::TEST_TIMEOUT, server::Server};
 
 use self::program::Program;
-use crate::support::{pttl, resource, token, ttl, until};
+use crate::support::{assert_eventually, pttl, resource, token, ttl};
 
 fn node(server: &Server) -> PythonLockNode {
     let node = RedisNode::open(server.url()).unwrap();
@@ -62,7 +62,7 @@ async fn release(node: &PythonLockNode) {
 /// Waits until exactly `count` connections are blocked waiting for a signal.
 async fn wait_until_blocked(server: &Server, count: u64) {
     let waits = format!("blocked_clients:{count}\r\n");
-    until(TEST_TIMEOUT, async || {
+    assert_eventually(TEST_TIMEOUT, async || {
         server
             .cmd::<String>(&["INFO", "clients"])
             .unwrap()
@@ -379,7 +379,7 @@ async fn lock_alternates_between_rust_and_python() {
         let waits = redlock.lock("r");
         let attempts = server.calls("set").unwrap();
         let waiting = tokio::spawn(async move { waits.clone().timeout(TEST_TIMEOUT).await });
-        until(TEST_TIMEOUT, async || {
+        assert_eventually(TEST_TIMEOUT, async || {
             server.calls("set").unwrap() > attempts
         })
         .await;
