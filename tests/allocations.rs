@@ -54,7 +54,10 @@ fn uncontended_lock_cycle_allocates_at_most_20_times() {
     let _log = tracing::subscriber::set_default(log.finish());
     let logged = allocation_counter::measure(|| (0..COUNT).for_each(|_| cycle()));
     let limit = cycles.count_total + COUNT as u64;
-    assert!(logged.count_total < limit, "{logged:?} and {cycles:?}");
+    assert!(
+        logged.count_total < limit,
+        "logging added allocations: {logged:?}, up from {cycles:?}"
+    );
 }
 
 #[test]

@@ -22,7 +22,8 @@ use tokio::runtime::Builder;
 
 use self::thread_support::{SECOND, background_threads, capture_warnings, count, wait_until};
 
-/// Record stores need no backup connection because all their requests run on the background thread.
+/// The backends on which the background thread opens its own connection for renewals. Record stores
+/// (MySQL and Kubernetes) need none, because all their requests run on that thread.
 const WITH_BACKUP_CONNECTIONS: [BackendKind; 2] = [BackendKind::Redis, BackendKind::Postgres];
 
 #[test]
@@ -108,8 +109,9 @@ fn blocking_and_async_clients_share_a_thread_that_outlives_their_connections() {
 }
 
 on_each_backend!(sync shared_node_stays_usable_after_last_client_is_dropped);
-/// Each runtime shuts down before it can release its lock, so the background thread opens the
-/// node's connection and sends the release.
+/// A new client can use a node whose previous clients have all been dropped. Each runtime shuts
+/// down before it can release its lock, so the background thread opens the node's connection and
+/// sends the release.
 fn shared_node_stays_usable_after_last_client_is_dropped(kind: BackendKind) {
     capture_warnings(async {
         let backend = kind.start();

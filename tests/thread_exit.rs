@@ -11,8 +11,9 @@ use std::{cell::RefCell, sync::mpsc, thread, time::Duration};
 use redlock_testkit::MemoryNode;
 use redlocks::{Error, blocking::Redlock};
 
-/// One thread-local is initialized before Tokio's and one after, so that one of them outlives
-/// Tokio's regardless of destruction order.
+/// Blocking calls in a destructor succeed while Tokio's thread-local exists, and return an error
+/// once it has been destroyed. One thread-local is initialized before Tokio's and one after, so
+/// that one of them outlives Tokio's regardless of destruction order.
 #[test]
 fn blocking_calls_in_thread_local_destructor_succeed_or_return_an_error() {
     let nodes = ["a", "b", "c"].map(MemoryNode::named);

@@ -14,12 +14,14 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use self::thread_support::{background_threads, capture_warnings, count, wait_until};
 
 #[test]
-fn thread_start_failure_warns_once_and_is_retried_by_later_lock() {
+fn failed_thread_start_warns_once_and_retries() {
     let warnings = capture_warnings(async {
         let server = Server::start().unwrap();
         let redlock = redlocks::open(server.url()).unwrap();
         // Open the connection without starting the background thread.
         let _first = redlock.lock("a").renewal(Renewal::off()).await.unwrap();
+        // The background thread's runtime needs file descriptors, so a limit of zero prevents it
+        // from starting.
         let limit = getrlimit(Resource::Nofile);
         let current = Some(0);
         setrlimit(Resource::Nofile, Rlimit { current, ..limit }).unwrap();

@@ -24,7 +24,8 @@ async fn abandon_locks(redlock: &Redlock, numbers: Range<u32>) {
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
 }
 
-/// Time is paused, so the clock can't account for the later token being larger.
+/// Tokens keep increasing after a counter is pruned. Time is paused, so the clock can't account for
+/// the later token being larger.
 #[tokio::test(start_paused = true)]
 async fn fencing_token_increases_after_counter_is_pruned() {
     let redlock = redlocks::memory::builder().build().unwrap();
@@ -42,7 +43,8 @@ async fn fencing_token_increases_after_counter_is_pruned() {
     assert!(fence("account").await > before);
 }
 
-/// This keeps a restarted application's tokens above any that it stored before the restart.
+/// Tokens start from the wall clock, so they exceed any that an application stored before a
+/// restart.
 #[tokio::test]
 async fn fencing_tokens_start_from_wall_clock() {
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros();
@@ -57,7 +59,7 @@ async fn fencing_tokens_start_from_wall_clock() {
         .get();
     assert!(
         (before..now() + 1_000_000).contains(&fence.into()),
-        "{fence}, {before}"
+        "expected {fence} to be at or just above {before}"
     );
 }
 

@@ -127,9 +127,9 @@ fn job_runs_once_across_two_runners() {
             sim.block_on(async { join!(one.run("bill", 3, step), two.run("bill", 3, step)) });
         // Runners that start simultaneously may both fail, but at most one can succeed.
         assert_ne!(outcomes, (Outcome::Done, Outcome::Done), "seed {seed}");
-        let again = sim.block_on(two.run("bill", 3, step));
+        let rerun = sim.block_on(two.run("bill", 3, step));
         assert!(
-            journal.is_done("bill") && again != Outcome::Lost,
+            journal.is_done("bill") && rerun != Outcome::Lost,
             "seed {seed}"
         );
         assert_eq!(journal.steps(), 3, "seed {seed}");

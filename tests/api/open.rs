@@ -82,17 +82,17 @@ fn string_can_contain_multiple_urls() {
 }
 
 #[test]
-fn setup_errors_need_only_one_from_impl() {
+fn setup_functions_share_one_error_type() {
     #[derive(Debug)]
-    struct Failed;
+    struct AppError;
 
-    impl From<Error> for Failed {
+    impl From<Error> for AppError {
         fn from(_: Error) -> Self {
             Self
         }
     }
 
-    let build = || -> Result<_, Failed> {
+    let build = || -> Result<_, AppError> {
         redlocks::node::Resource::new("r")?;
         Ok(redlocks::builder("redis://a")?
             .node(redlocks::redis_rs::RedisNode::open("redis://b")?)

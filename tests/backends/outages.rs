@@ -46,7 +46,7 @@ outages! {
     killed: Killed;
     hung: Hung;
     refused: Refused;
-    disconnect_mid_reply: CutMidReply;
+    disconnect_mid_reply: DisconnectMidReply;
     lost_replies: LostReplies;
     lost_requests: LostRequests;
     // An API server abandons a request as soon as the client disconnects.

@@ -11,8 +11,8 @@ on_each_backend!(
     #[ignore = "slow"]
     lock_is_released_when_main_returns
 );
-/// An exiting process waits at most a second for the release, which may not be enough on a loaded
-/// machine.
+/// A process releases its lock on exit, unless it calls `process::exit`. It waits at most a second
+/// for the release, which may not be enough on a loaded machine.
 async fn lock_is_released_when_main_returns(kind: BackendKind) {
     let backend = kind.start();
     let observer = redlock(&backend.url());

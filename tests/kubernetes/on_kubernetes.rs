@@ -280,7 +280,8 @@ async fn sweep_deletes_old_leases_beyond_first_page() {
     assert_eq!((listed.len(), count()), (1, 522));
 }
 
-/// If `resourceVersion` were its only precondition, the delayed update would recreate the Lease.
+/// An update that arrives after its Lease was deleted fails. If `resourceVersion` were its only
+/// precondition, it would recreate the Lease.
 #[tokio::test]
 #[ignore = "needs an API server"]
 async fn delayed_update_does_not_recreate_deleted_lease() {
@@ -304,8 +305,9 @@ async fn delayed_update_does_not_recreate_deleted_lease() {
     assert!(!redlock.is_locked("r").await.unwrap());
 }
 
-/// A starting server responds before it has loaded Roles and service accounts. If the node treated
-/// those rejections as permanent, every waiter would give up.
+/// Errors during server startup are transient. A starting server responds before it has loaded
+/// Roles and service accounts. If the node treated those rejections as permanent, every waiter
+/// would give up.
 #[tokio::test]
 #[ignore = "needs an API server"]
 async fn server_startup_causes_no_permanent_errors() {

@@ -135,7 +135,8 @@ async fn missing_rbac_permission_is_transient_and_names_verb_and_role() {
     assert!(error.to_string().contains(advice), "{error}");
 }
 
-/// A read's two requests can reach different API servers.
+/// If only one of a read's two requests fails, it is retried once, because the requests may have
+/// reached different API servers.
 #[tokio::test]
 async fn failed_get_is_retried_once_if_the_other_succeeds() {
     for failure in [String::new(), response("500 Internal Server Error", "")] {

@@ -119,7 +119,7 @@ async fn acl_errors_leak_no_secret<C: FromUrl>() {
     }
 }
 
-/// Redis echoes the arguments in its "unknown command" error.
+/// No secret leaks even though Redis echoes the arguments in its "unknown command" error.
 async fn unknown_commands_leak_no_secret<C: FromUrl>() {
     let scanner = LeakScanner::start();
     for command in ["SET", "EVALSHA"] {
@@ -197,7 +197,7 @@ async fn echoed_commands_leak_no_secret<C: FromUrl>() {
     }
 }
 
-/// A client library may quote a reply that it can't parse.
+/// No secret leaks even if the client library quotes a reply that it can't parse.
 async fn invalid_replies_leak_no_secret<C: FromUrl>() {
     let server = with_password().start().unwrap();
     let fake = FakeServer::start(&server).unwrap();

@@ -53,7 +53,8 @@ async fn required_tls_sends_nothing_in_plaintext() {
     assert_eq!(proxy.traffic().requests.arrived, 0);
 }
 
-/// The server blocks a host after 100 aborted handshakes.
+/// The node backs off after a TLS failure, because the server blocks a host after 100 aborted
+/// handshakes.
 #[tokio::test]
 async fn tls_failures_reconnect_with_backoff() {
     let plain = MySql::start().unwrap();
@@ -81,7 +82,7 @@ async fn tls_failures_reconnect_with_backoff() {
         let handshakes = proxy.traffic().connections;
         assert!(
             handshakes <= allowed.count() as u64,
-            "{parameters}: {handshakes}"
+            "{parameters}: too many handshakes ({handshakes})"
         );
     }
 }

@@ -70,7 +70,8 @@ async fn table_with_unexpected_columns_is_not_modified() {
     }
 }
 
-/// The node has to enforce this, since the server still lets administrators write and anyone read.
+/// Every request to a read-only server fails. The node has to enforce this, since the server still
+/// lets administrators write and anyone read.
 #[tokio::test]
 async fn read_only_server_fails_reads_and_writes() {
     let server = MySql::start().unwrap();

@@ -58,7 +58,8 @@ async fn concurrent_first_acquires_create_table_and_one_wins() {
     assert_eq!(server.sql("SHOW TABLES").unwrap(), "lock\nredlocks\nt3");
 }
 
-/// If the sweep waited for the row, it would hold its other row and gap locks in the meantime.
+/// The sweep skips a row that another transaction has locked. If it waited for the row, it would
+/// hold its other row and gap locks in the meantime.
 #[tokio::test]
 async fn sweep_deletes_old_rows_and_skips_locked_row() {
     let server = MySql::start().unwrap();
@@ -91,7 +92,8 @@ async fn sweep_works_with_sql_safe_updates() {
     assert_eq!(connection.sweep(10).await.unwrap(), 2);
 }
 
-/// An open snapshot keeps deleted rows in the index, which slows down every scan the sweep makes.
+/// Releases never wait for a sweep's row locks, even when the sweep is slow. An open snapshot keeps
+/// deleted rows in the index, which slows down every scan the sweep makes.
 #[tokio::test]
 async fn sweep_does_not_block_releases_during_long_snapshot() {
     let server = MySql::start().unwrap();

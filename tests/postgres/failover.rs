@@ -21,8 +21,8 @@ fn multi_host(first: &Postgres, second: &Postgres) -> PostgresConfig {
     ))
 }
 
-/// Returns a client whose connect timeout is so long that it would lose its lock if it waited for
-/// an unresponsive host.
+/// Returns a client for both hosts. Its connect timeout is much longer than its TTL, so it can only
+/// keep a lock through a failover if it doesn't wait for the unresponsive host.
 fn client(first: &Postgres, second: &Postgres) -> Redlock {
     let config = multi_host(first, second).connect_timeout(HOUR);
     let node = PostgresNode::new(config.response_timeout(3_000 * MS)).unwrap();
@@ -51,7 +51,9 @@ async fn standby_and_unreachable_hosts_are_skipped() {
     wait_until("the node finds the new primary", responds).await;
 }
 
-/// The node also has to reconnect when an application releases its last locks on a new runtime.
+/// A closed connection doesn't make the node switch hosts, because the host may still be healthy.
+/// For example, the node has to reconnect when an application releases its last locks on a new
+/// runtime. The second host is suspended, so trying it would hang.
 #[tokio::test]
 async fn closed_connection_reconnects_to_same_host() {
     let first = Postgres::start().unwrap();
@@ -79,7 +81,8 @@ async fn connect_timeout_applies_per_host() {
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     assert_eq!(rows(&second), ["r"]);
 
-    // A listener on the first host would not receive this notification.
+    // The listener must connect to the second host too, even though the first is responding again.
+    // The servers are independent, so a listener on the first would miss the notification.
     first.resume();
     let mut notifications = node.subscribe_to(&resource("free"), None).await.unwrap();
     node.notify(&resource("free")).await.unwrap();

@@ -26,7 +26,8 @@ async fn begin(server: &Postgres, level: &str) -> Client {
     client
 }
 
-/// Runs the fencing statement with the token `mine`, and returns `true` if it pinned a row.
+/// Runs the fencing statement with the token `mine`, and returns `true` if it pinned a row. A
+/// pinned row can't be taken over until the transaction ends.
 async fn pin(transaction: &Client, node: &PostgresNode, name: &str) -> Result<bool, Error> {
     let sql = node.fence_sql();
     let name = name.as_bytes();
@@ -51,7 +52,8 @@ async fn fenced_transaction_blocks_takeover_past_ttl() {
     }
 }
 
-/// The transaction stays open, so any request that waited for it would time out.
+/// Requests complete while a fenced transaction has their row pinned. The transaction stays open,
+/// so any request that waited for it would time out.
 #[tokio::test]
 async fn requests_do_not_wait_for_fenced_transaction() {
     let server = Postgres::start().unwrap();
@@ -202,7 +204,8 @@ async fn fencing_waits_for_uncommitted_takeover_then_returns_no_row() {
     assert!(!pinned.unwrap());
 }
 
-/// The statement takes its snapshot before the lock changes hands, but reaches the row afterward.
+/// The fencing statement detects a takeover that happens after it takes its snapshot but before it
+/// reaches the row.
 #[tokio::test]
 async fn fencing_detects_racing_takeover() {
     let server = Postgres::start().unwrap();
@@ -218,8 +221,9 @@ async fn fencing_detects_racing_takeover() {
     }
 }
 
-/// The batch that takes over the lock has shared the row with a fenced transaction, which puts its
-/// row locks in a multixact. This test fails without the `(id, token)` index.
+/// The fencing statement detects a takeover by a batch that has shared the row with a fenced
+/// transaction. Sharing puts the batch's row locks in a multixact, PostgreSQL's record of several
+/// transactions locking one row. This test fails without the `(id, token)` index.
 #[tokio::test]
 async fn fencing_detects_takeover_in_multixact() {
     let server = Postgres::start().unwrap();

@@ -33,7 +33,8 @@ fn committed_data_survives_a_crash() {
     assert!(server.log().contains("not properly shut down"));
 }
 
-/// Left to itself, the server would wait for these clients until `authentication_timeout` elapses.
+/// `kill` returns promptly even if clients have connected but not yet authenticated. Left to
+/// itself, the server would wait for these clients until `authentication_timeout` elapses.
 #[test]
 fn kill_does_not_wait_for_connecting_clients() {
     let options = PostgresOptions::new().set("authentication_timeout", "600s");

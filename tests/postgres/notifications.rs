@@ -80,7 +80,7 @@ async fn handoffs_always_notify_next_waiter_but_broadcasts_are_rate_limited() {
     }
     assert!(
         (1..=max_broadcasts).contains(&broadcasts),
-        "{broadcasts} of {max_broadcasts}"
+        "got {broadcasts} broadcasts, expected 1 to {max_broadcasts}"
     );
 }
 

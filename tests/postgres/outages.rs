@@ -43,7 +43,7 @@ outages! {
     killed: Killed,
     hung: Hung,
     refused: Refused,
-    disconnect_mid_reply: CutMidReply,
+    disconnect_mid_reply: DisconnectMidReply,
     lost_replies: LostReplies,
     lost_requests: LostRequests,
     late_request: LateRequest,

@@ -68,7 +68,8 @@ async fn racing_first_acquire_is_refused_at_every_isolation_level() {
         node.notify(&resource("other")).await.unwrap();
         let first = begin_with(&server, &acquire_sql(level, "first")).await;
         let (vote, ()) = join!(acquire(&node, level, "second"), async {
-            // Acquires are sent before reads.
+            // Acquires are sent before reads, so the second acquire has reached the server by the
+            // time this returns.
             node.inspect(&resource(level)).await.unwrap();
             first.batch_execute("COMMIT").await.unwrap();
         });
@@ -385,7 +386,8 @@ async fn non_durable_commits_warn_and_strict_mode_rejects_them() {
     }
 }
 
-/// Releases commit asynchronously, and that setting must not leak into later transactions.
+/// Acquires and extensions commit durably, even after a release on the same connection. Releases
+/// commit asynchronously, and that setting must not leak into later transactions.
 #[tokio::test]
 async fn acquire_and_extension_survive_a_crash() {
     let options = PostgresOptions::new().set("wal_writer_delay", "10s");

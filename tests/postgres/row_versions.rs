@@ -18,8 +18,9 @@ const SECOND: &str = "000000000000002:0000000000:99999";
 /// The number of lock/unlock cycles to run while the snapshot is open.
 const CYCLES: u32 = 500;
 
-/// The server also checks the primary key on every acquisition. That cost isn't counted here, and
-/// it still grows with the number of old versions.
+/// Each request scans only a few rows, even when an open snapshot keeps many old versions alive.
+/// This excludes the server's primary key check on every acquisition, whose cost still grows with
+/// the number of old versions.
 #[tokio::test]
 async fn requests_do_not_scan_old_row_versions() {
     let (server, _) = install();
@@ -49,7 +50,8 @@ async fn requests_do_not_scan_old_row_versions() {
     }
 }
 
-/// Fails if the planner can use the `(id, granted_at)` index for the fencing statement.
+/// The fencing statement finds its row without scanning old versions. This test fails if the
+/// planner can use the `(id, granted_at)` index for the statement.
 #[tokio::test]
 async fn fencing_statement_finds_row_by_token() {
     let (server, node) = install();
@@ -62,7 +64,7 @@ async fn fencing_statement_finds_row_by_token() {
     let check = async { client.query(&sql, &[&&b"r"[..], &&b"mine"[..]]).await };
     let (pinned, rows) = count_rows(&client, check).await;
     assert_eq!(pinned.unwrap().len(), 1);
-    assert!(rows < 50, "{rows}");
+    assert!(rows < 50, "scanned {rows} rows");
 }
 
 #[tokio::test]
@@ -76,7 +78,8 @@ async fn backward_clock_jump_does_not_affect_responses() {
     run_all_steps(&client).await;
 }
 
-/// Pauses each request after it finds the row, and commits an update before letting it continue.
+/// A request that races with an update gets the correct response after at most one retry. The test
+/// pauses each request after it finds the row, and commits an update before letting it continue.
 #[tokio::test]
 async fn concurrent_update_at_worst_requires_a_retry() {
     let (server, _) = install();
@@ -116,7 +119,7 @@ async fn concurrent_update_at_worst_requires_a_retry() {
             }
             step.assert_response(&response);
         }
-        assert!(pauses > 0, "{lookup}");
+        assert!(pauses > 0, "no request paused at lookup {lookup}");
     }
 }
 

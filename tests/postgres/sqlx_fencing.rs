@@ -10,7 +10,7 @@ use super::sqlx::{self, Executor, PgPool};
 use crate::support::{builder, expire, open, redlock, with_test_timeouts};
 
 #[tokio::test]
-async fn fencing_checks_and_pins_every_resource_with_key_prefix() {
+async fn fence_blocks_takeover_of_prefixed_locks_until_commit() {
     let server = Postgres::start().unwrap();
     let pool = PgPool::connect_lazy(&server.url()).unwrap();
     let locks = builder()
@@ -27,6 +27,8 @@ async fn fencing_checks_and_pins_every_resource_with_key_prefix() {
     for guard in &guards {
         locks.fence(&mut transaction, &guard.lease()).await.unwrap();
     }
+    // The fenced transaction blocks a takeover even after the lock expires. The other client has no
+    // key prefix, so it uses the full name.
     expire(&server, "app:b");
     let other = redlock(&server.url()).lock("app:b");
     assert!(other.try_acquire().await.unwrap().is_none());
@@ -73,6 +75,8 @@ async fn spawned_leader_is_reelected_after_failed_fencing_check() {
         .node(with_test_timeouts(pool.clone()))
         .build()
         .unwrap();
+    // Expire the lock in the first term so that its fencing check fails. The second term passes the
+    // check and shuts down the election.
     let lead = async move {
         let terms = AtomicU32::new(0);
         let done = Notify::new();

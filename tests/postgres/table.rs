@@ -26,7 +26,8 @@ async fn concurrent_clients_create_table_without_errors() {
     }
 }
 
-/// Some drivers, such as psycopg 3, fail to read a row that contains an infinite timestamp.
+/// A free lock's row contains no infinite timestamps, which some drivers, such as psycopg 3, fail
+/// to read.
 #[tokio::test]
 async fn free_locks_store_only_finite_timestamps() {
     let server = Postgres::start().unwrap();

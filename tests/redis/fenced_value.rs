@@ -53,7 +53,7 @@ async fn stale_fencing_token_is_rejected() {
     assert_late_write_is_rejected(&server, first, second).await;
 }
 
-/// The first server stores both the lock and the data.
+/// A stale fencing token is rejected when one of the lock's servers also stores the data.
 #[tokio::test]
 async fn stale_fencing_token_from_redis_lock_is_rejected() {
     let servers = Servers::start(3).unwrap();
@@ -105,7 +105,8 @@ async fn late_write_succeeds_without_fencing() {
     assert_eq!(value, "first");
 }
 
-/// Any loss of precision would make the two largest fencing tokens compare equal.
+/// The script distinguishes the two largest fencing tokens, which any loss of precision would make
+/// compare equal.
 #[tokio::test]
 async fn largest_fencing_tokens_compare_exactly() {
     let server = Server::start().unwrap();

@@ -1,4 +1,5 @@
-//! Replays the corpus saved by `scripts/fuzz --keep` through each fuzz target. No server is needed.
+//! Verifies that each fuzz target passes on the corpus saved by `scripts/fuzz --keep`. No server is
+//! needed.
 
 use redlocks_tests::fuzz;
 

@@ -6,13 +6,14 @@
 //!     Ok(Arc::new(MyNode::open(&url)?))
 //! }
 //!
-//! // Generates one test per outage. The node may keep one connection open.
+//! // Generates one test per outage. At most one connection may remain open.
 //! redlocks_tests::outage_tests!(connect);
 //! ```
 //!
 //! Each test verifies that:
 //!
-//! * no request is executed twice, or executed after the node reported that it wasn't;
+//! * the server never executes a request twice;
+//! * the server never executes a request that the node reported as not executed;
 //! * the node [recovers](OutageReport::recovery_time) after the outage;
 //! * no keys, connections or tasks are leaked.
 
@@ -46,7 +47,7 @@ pub enum Outage {
     /// New connections are refused, and existing ones are closed.
     Refused,
     /// The connection is closed in the middle of a reply.
-    CutMidReply,
+    DisconnectMidReply,
     /// Requests are executed, but their replies are lost. Then the connection is closed.
     LostReplies,
     /// Requests are lost, even on new connections.
@@ -65,8 +66,8 @@ pub enum Outage {
     ClosedWhileIdle,
     /// The existing connection stops delivering requests, but new connections work.
     DeadConnection,
-    /// Like `DeadConnection`, but the client only reads and cancels each call before the node's own
-    /// timeout fires.
+    /// Like `DeadConnection`, but the client sends only reads. It cancels each one before the
+    /// node's own timeout fires, so the node never sees a timeout.
     DeadConnectionWhileReading,
     /// Redis rejects subscriptions for a while.
     RejectedSubscriptions,
@@ -81,7 +82,7 @@ impl Outage {
         Self::Killed,
         Self::Hung,
         Self::Refused,
-        Self::CutMidReply,
+        Self::DisconnectMidReply,
         Self::LostReplies,
         Self::LostRequests,
         Self::LateRequest,
@@ -226,7 +227,7 @@ macro_rules! outage_tests {
     ($connect:expr) => {
         $crate::outage_tests! { @each $connect;
             absent_at_start AbsentAtStart, killed Killed, hung Hung, refused Refused,
-            disconnect_mid_reply CutMidReply, lost_replies LostReplies,
+            disconnect_mid_reply DisconnectMidReply, lost_replies LostReplies,
             lost_requests LostRequests, late_request LateRequest,
             wrong_password_corrected WrongPassword, replica_promoted Replica, failover Failover,
             high_latency HighLatency, closed_while_idle ClosedWhileIdle, dead_connection DeadConnection,

@@ -1,4 +1,4 @@
-//! Tests for `redlock-testkit`: its checks must accept correct nodes and catch defective ones.
+//! Verifies that the checks in `redlock-testkit` accept correct nodes and catch defective ones.
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 

@@ -160,7 +160,7 @@ fn list_shows_each_held_lock_once() {
 #[test]
 fn reset_removes_a_lock_and_notifies_a_waiter() {
     let mut cli = TestCli::start();
-    assert_eq!(cli.run(&["reset", "a"]).code, Some(1), "nothing to reset");
+    assert_eq!(cli.run(&["reset", "a"]).code, Some(1), "expected no lock");
     let locked = cli.run(&["lock", "a", "60s", "--owner", "gone"]);
     cli.store_everywhere("a", locked.stdout.trim());
     let mut waiter = RunningCommand::start(&mut cli.command(&["lock", "a", "60s", "--wait", "1m"]));

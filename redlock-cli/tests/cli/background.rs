@@ -74,7 +74,8 @@ fn only_scheduled_job_is_reported_done_after_signal() {
     }
 }
 
-/// A child spawned before `exec` stands in for an orphan that `redlock` would adopt as PID 1.
+/// `redlock` reaps children while it's still waiting for the lock. A child spawned before `exec`
+/// stands in for an orphan that `redlock` would adopt as PID 1.
 #[test]
 fn children_are_reaped_while_waiting_for_lock() {
     let cli = TestCli::start();
@@ -93,7 +94,8 @@ fn children_are_reaped_while_waiting_for_lock() {
     assert_eq!(running.wait().0, Some(128 + 15));
 }
 
-/// systemd sends both signals with `SendSIGHUP=yes`.
+/// After SIGTERM, `redlock` stops background processes instead of waiting for them, even if SIGHUP
+/// follows. systemd sends both signals with `SendSIGHUP=yes`.
 #[test]
 fn sigterm_skips_background_wait_even_if_sighup_follows() {
     let cli = TestCli::start();
@@ -145,8 +147,8 @@ fn log_filter_exits_if_redlock_is_killed_while_waiting() {
     });
 }
 
-/// As with `su -c job &`, the only link to the other session is an orphan in the command's process
-/// group.
+/// Killing `redlock` also kills a background process in another session. As with `su -c job &`, the
+/// only link to the other session is an orphan in the command's process group.
 #[test]
 fn background_session_exits_if_redlock_is_killed_while_waiting() {
     let cli = TestCli::start();

@@ -148,7 +148,7 @@ fn unsafe_server_settings_are_reported() {
     assert_eq!(
         code,
         Some(1),
-        "only one of three nodes is usable: {found:?}"
+        "expected failure with only one of three nodes usable: {found:?}"
     );
     assert_eq!(found[0], ("unreachable".to_owned(), Some(1)));
 }

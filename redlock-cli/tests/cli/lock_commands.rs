@@ -45,14 +45,14 @@ fn lock_prints_token_that_unlock_accepts() {
     let done = cli.run(&["unlock", "a", &token]);
     assert_eq!((done.code, &*done.stdout, &*done.stderr), (Some(0), "", ""));
     cli.assert_holder("a", None);
-    let again = cli.run(&["unlock", "a", &token]);
+    let repeat = cli.run(&["unlock", "a", &token]);
     assert_eq!(
-        again.code,
+        repeat.code,
         Some(1),
-        "unlocking twice should fail: {again:?}"
+        "unlocking twice should fail: {repeat:?}"
     );
-    assert!(again.stderr.contains("was not held"), "{again:?}");
-    assert!(!again.stderr.contains(&token), "{again:?}");
+    assert!(repeat.stderr.contains("was not held"), "{repeat:?}");
+    assert!(!repeat.stderr.contains(&token), "{repeat:?}");
 }
 
 #[test]

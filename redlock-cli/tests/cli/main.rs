@@ -1,4 +1,4 @@
-//! End-to-end tests that run the `redlock` binary against real servers.
+//! Tests the `redlock` binary end to end against real servers.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 

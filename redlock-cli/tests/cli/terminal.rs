@@ -105,8 +105,8 @@ fn ctrl_z_suspends_the_command_and_returns_to_the_shell() {
     assert_eq!(running.wait().0, Some(7));
 }
 
-/// The terminal only suspends the foreground process group. Since renewals stop, the other groups
-/// must be suspended too.
+/// Ctrl-Z must suspend all of the command's process groups, because renewals stop. The terminal
+/// itself only suspends the foreground group.
 #[cfg(target_os = "linux")]
 #[test]
 fn ctrl_z_suspends_descendant_process_groups() {
@@ -152,8 +152,8 @@ fn suspended_command_is_stopped_if_lock_has_expired() {
     assert_eq!(running.wait().0, Some(76));
 }
 
-/// A background process receives SIGTTIN when another process in its pipeline reads from the
-/// terminal.
+/// `redlock` keeps running after SIGTTIN, which a background process receives when another process
+/// in its pipeline reads from the terminal.
 #[test]
 fn sigttin_does_not_suspend_redlock() {
     let cli = TestCli::start();

@@ -53,7 +53,8 @@ fn commands_do_not_wait_for_unresponsive_node() {
     );
 }
 
-/// This only checks a lower bound, so it can't fail on a slow machine.
+/// Commands give the slowest node 200 ms to respond. This test only checks a lower bound, so it
+/// can't fail on a slow machine.
 #[test]
 fn commands_wait_200_ms_for_slowest_node_before_exiting() {
     let cli = TestCli::start();
@@ -92,7 +93,8 @@ fn commands_do_not_wait_for_hung_dns_lookup() {
     }
 }
 
-/// This only checks a lower bound, so it can't fail on a slow machine.
+/// A short node timeout still leaves three seconds to connect. This test only checks a lower bound,
+/// so it can't fail on a slow machine.
 #[test]
 fn connect_timeout_is_at_least_three_seconds() {
     let cli = TestCli::start();

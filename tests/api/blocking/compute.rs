@@ -1,5 +1,5 @@
-//! Blocking `get_or_compute` on in-memory nodes, including computations that block, take other
-//! locks or panic.
+//! Tests blocking `get_or_compute` on in-memory nodes, including computations that block, take
+//! other locks or panic.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},

@@ -1,5 +1,5 @@
-//! The blocking `list` and `reset_all` iterators on in-memory nodes: pagination, node failures and
-//! dropping an iterator early.
+//! Tests the blocking `list` and `reset_all` iterators on in-memory nodes: pagination, node
+//! failures and dropping an iterator early.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -129,8 +129,8 @@ fn listing_continues_after_node_error() {
     );
 }
 
-/// The error count depends on which node responds first, so both orders are tested. A failing node
-/// yields one error for each lock it listed, plus one if another node listed a lock first.
+/// A failing node yields one error for each lock it listed, plus one if another node listed a lock
+/// first. Since the count depends on which node responds first, both orders are tested.
 #[test]
 fn reset_all_reports_each_failed_deletion() {
     let [others, failing] = [&[0, 2][..], &[1]];

@@ -1,4 +1,4 @@
-//! Tests for the blocking API, on in-memory nodes.
+//! Tests the blocking API on in-memory nodes.
 //!
 //! Blocking threads can't use a virtual clock, so these tests run in real time. They use long TTLs
 //! unless they're waiting for a lock to expire.

@@ -1,5 +1,5 @@
-//! Releasing a lock through `run` or by dropping its guard, on in-memory nodes. The blocking API
-//! has its own implementation of both.
+//! Verifies, on in-memory nodes, how `run` and dropping a guard release a lock, including one that
+//! has expired. The blocking API has its own implementation of both.
 
 use std::thread;
 
@@ -88,8 +88,8 @@ fn lock_expires_without_renewal() {
         calls,
         "an expired lock must not be extended"
     );
-    // Another client acquires the lock, possibly before the old key has expired on every node.
-    // Dropping the stale guard must not delete any of the new holder's keys.
+    // The lock is acquired again with a new token, possibly before the old key has expired on every
+    // node. Dropping the stale guard must not delete any of the new holder's keys.
     let next = redlock
         .lock_options("r")
         .ttl(LONG)
@@ -98,14 +98,14 @@ fn lock_expires_without_renewal() {
         .unwrap();
     assert!(redlock.flush(LONG).unwrap());
     let token = next.lease().token().clone();
-    let votes = || {
+    let nodes_with_new_key = || {
         nodes
             .all()
             .filter(|node| node.keys().iter().any(|key| key.token == token))
     };
-    let before = votes().count();
+    let before = nodes_with_new_key().count();
     drop(guard);
     assert!(redlock.flush(LONG).unwrap());
-    assert_eq!(votes().count(), before);
+    assert_eq!(nodes_with_new_key().count(), before);
     assert!(next.release().unwrap().is_released());
 }

@@ -1,5 +1,5 @@
-//! The blocking API across threads, inside async runtimes, and when a thread panics or exits. Runs
-//! on in-memory nodes.
+//! Tests the blocking API across threads, inside async runtimes, and when a thread panics or exits.
+//! Runs on in-memory nodes.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -182,7 +182,8 @@ fn blocking_calls_fail_inside_async_runtime() {
     );
 }
 
-/// The drop doesn't block, but the background thread stays alive until the lock is released.
+/// Dropping the last handle inside a runtime doesn't block, but the background thread stays alive
+/// until the lock is released.
 #[test]
 fn last_handle_can_be_dropped_inside_async_runtime() {
     for index in 0..100 {
@@ -225,7 +226,7 @@ fn redlock_can_be_created_and_dropped_inside_async_runtime() {
     assert!(second.acquire().unwrap().release().unwrap().is_released());
 }
 
-/// This blocks the executor, but does not deadlock.
+/// A blocking call on a non-Tokio executor blocks that executor, but does not deadlock.
 #[test]
 fn blocking_calls_work_on_other_executors() {
     let nodes = Nodes::new();

@@ -184,8 +184,8 @@ async fn reset_reports_removed_keys_and_notifies_waiters() {
     assert!(!guard.is_valid());
     drop((guard, next));
 
-    let again = redlock.reset("free").await.unwrap();
-    assert_eq!((again.removed(), again.is_complete()), (0, true));
+    let noop_reset = redlock.reset("free").await.unwrap();
+    assert_eq!((noop_reset.removed(), noop_reset.is_complete()), (0, true));
 }
 
 #[tokio::test(start_paused = true)]
@@ -197,7 +197,7 @@ async fn extend_fails_after_reset() {
     assert!(nodes.redlock().reset("r").await.unwrap().is_complete());
     assert!(
         guard.is_valid(),
-        "the holder has not contacted the nodes yet"
+        "the guard must stay valid until the holder contacts the nodes"
     );
     let error = guard.extend(SECOND).await.unwrap_err();
     assert!(
@@ -225,8 +225,8 @@ fn partition_results(
 ) -> (BTreeSet<(String, String)>, Vec<NodeError>) {
     let mut listed = BTreeSet::new();
     let mut errors = Vec::new();
-    for found in found {
-        match found {
+    for result in found {
+        match result {
             Ok(found) => {
                 let name = (found.resource().to_string(), found.label().to_owned());
                 assert!(listed.insert(name), "{found:?} is listed twice");
@@ -271,7 +271,7 @@ async fn list_returns_keys_and_errors_per_node() {
     nodes.0[1].script(RequestKind::List, [Fault::None, Fault::Hang]);
     nodes.script(2, RequestKind::List, DOWN);
     let (listed, errors) = list_locks(&redlock, "order:").await;
-    let count_on = |label: &str| listed.iter().filter(|(_, on)| on == label).count();
+    let count_on = |label: &str| listed.iter().filter(|(_, node)| node == label).count();
     assert_eq!((count_on("a"), count_on("b"), count_on("c")), (100, 8, 0));
     let messages: BTreeSet<_> = errors.iter().map(ToString::to_string).collect();
     let expected = ["b timed out after 2000 ms", "c unreachable"].map(str::to_owned);
@@ -363,8 +363,8 @@ fn admin_calls_fail_without_runtime() {
     assert!(matches!(inspected, Err(Error::NoRuntime(_))));
 }
 
-/// A concurrent extension restores the key on the first nodes before the reset reaches the last
-/// node.
+/// A reset removes the lock even if an extension restores the key on the first nodes before the
+/// reset reaches the last node.
 #[tokio::test(start_paused = true)]
 async fn reset_removes_lock_despite_concurrent_extensions() {
     let nodes = Nodes::new(3);
@@ -388,13 +388,14 @@ async fn reset_removes_lock_despite_concurrent_extensions() {
     );
     let reset = reset.unwrap();
     assert_eq!((reset.removed(), reset.is_complete()), (3, true));
-    assert!(lost.is_ok(), "extended {extended} times");
+    assert!(lost.is_ok(), "still held after {extended} extensions");
     assert!(extended > 5 && !guard.is_valid());
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert_eq!(nodes.count_keys(), 0);
 }
 
-/// A new holder acquires the lock before the reset verifies that the old holder is gone.
+/// A reset spares a new holder that acquires the lock before the reset has verified that the old
+/// holder is gone.
 #[tokio::test(start_paused = true)]
 async fn reset_does_not_remove_next_holder() {
     let nodes = Nodes::new(3);

@@ -194,8 +194,9 @@ async fn queued_attempts_fail_when_in_flight_attempt_times_out() {
     assert_eq!(start.elapsed(), 50 * MS);
 }
 
-/// A timeout that elapses while the runtime is blocked isn't noticed until it resumes. By then, new
-/// calls may be waiting behind the expired requests in the admission queue.
+/// New calls aren't failed by an earlier request's stale timeout. A timeout that elapses while the
+/// runtime is blocked isn't noticed until it resumes. By then, new calls may be waiting behind the
+/// expired requests in the admission queue.
 #[tokio::test(start_paused = true)]
 async fn attempt_after_blocked_runtime_ignores_stale_timeout() {
     let nodes = Nodes::new(3);
@@ -229,7 +230,7 @@ const fn is_unavailable(result: &Result<Option<Guard>, Error>) -> bool {
     matches!(result, Err(Error::Unavailable(_)))
 }
 
-/// An error returned from `main` is printed with `Debug`.
+/// `Debug` matches `Display`, because an error returned from `main` is printed with `Debug`.
 #[tokio::test(start_paused = true)]
 async fn error_debug_output_matches_display() {
     let nodes = Nodes::new(3);

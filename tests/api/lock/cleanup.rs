@@ -104,7 +104,8 @@ async fn unresponsive_node_is_cleaned_up_when_it_resumes() {
     nodes.assert_clean(&redlock).await;
 }
 
-/// The key's TTL doesn't start until the node executes the request.
+/// Release retries outlast the original TTL, because a key's TTL doesn't start until the node
+/// executes the acquire.
 #[tokio::test(start_paused = true)]
 async fn release_of_late_grant_is_retried_past_original_ttl() {
     let nodes = Nodes::new(3);

@@ -163,8 +163,8 @@ async fn client_acquiring_in_a_loop_does_not_starve_others() {
     );
 }
 
-/// The first refusal decides the attempt, but it takes both to show that a single client holds the
-/// lock.
+/// With two nodes, an attempt waits for both replies. The first refusal decides the attempt, but it
+/// takes both to show that a single client holds the lock.
 #[tokio::test(start_paused = true)]
 async fn two_node_attempt_awaits_both_replies_to_identify_holder() {
     let nodes = Nodes::new(2);

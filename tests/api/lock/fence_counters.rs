@@ -54,7 +54,8 @@ async fn fencing_token_can_regress_for_new_client_with_clock_skew() {
     assert!(next_fence(&client(&nodes)).await.unwrap() > after);
 }
 
-/// Nodes ignore a fence that is more than a day ahead of their clocks.
+/// A client can't repair the counters if its last token is more than a day ahead of the nodes'
+/// clocks, because the nodes ignore such a token.
 #[tokio::test(start_paused = true)]
 async fn unrepairable_fencing_regression_fails_until_clocks_catch_up() {
     let nodes = MemoryNode::cluster(3);
@@ -72,8 +73,8 @@ async fn unrepairable_fencing_regression_fails_until_clocks_catch_up() {
     assert!(next_fence(&first).await.unwrap() > before);
 }
 
-/// The nodes' clocks are a year behind the client's, so the client can't tell that the counter is
-/// bogus.
+/// Nodes reject a counter that is days ahead of their own clocks. The nodes' clocks are a year
+/// behind the client's, so the client can't tell that the counter is bogus.
 #[tokio::test(start_paused = true)]
 async fn nodes_reject_counter_far_ahead_of_their_clocks() {
     let nodes = MemoryNode::cluster(3);
@@ -87,7 +88,8 @@ async fn nodes_reject_counter_far_ahead_of_their_clocks() {
     assert_eq!(next_fence(&redlock).await.unwrap().get(), before.get() + 2);
 }
 
-/// This is why a counter is validated against the other nodes' clocks rather than their counters.
+/// Healthy counters can be months apart after one is reseeded. This is why a counter is validated
+/// against the other nodes' clocks rather than their counters.
 #[tokio::test(start_paused = true)]
 async fn healthy_counters_can_be_months_apart() {
     let nodes = MemoryNode::cluster(3);

@@ -133,7 +133,7 @@ async fn late_reply_to_failed_extension_reveals_quorum_loss() {
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     assert!(
         guard.is_valid(),
-        "three of five nodes may still store the key"
+        "the guard must stay valid while three of five nodes may store the key"
     );
     sleep(11 * MS).await;
     assert!(!guard.is_valid());
@@ -227,8 +227,8 @@ async fn shorter_extension_polled_late_leaves_lease_unchanged() {
     }
 }
 
-/// The loss is reported shortly before the guard would expire, which triggers the release of its
-/// keys.
+/// A lease taken after a reported loss can't be adopted. The loss is reported shortly before the
+/// guard would expire, which triggers the release of its keys.
 #[tokio::test(start_paused = true)]
 async fn into_lease_after_reported_loss_returns_lost_lease() {
     let nodes = Nodes::new(3);
@@ -312,7 +312,8 @@ async fn lease_records_loss_reason() {
     nodes.assert_clean(&redlock).await;
 }
 
-/// A missing key doesn't imply that someone else holds the lock.
+/// The error is `Unavailable`, because a missing key doesn't imply that someone else holds the
+/// lock.
 #[tokio::test(start_paused = true)]
 async fn extension_with_no_quorum_reports_unavailable_not_contended() {
     let nodes = Nodes::new(3);
@@ -526,7 +527,7 @@ async fn adopting_a_lost_lease_removes_its_keys() {
     nodes.assert_clean(&redlock).await;
 }
 
-/// A node that never received the extension may still have the key from the acquire.
+/// A release includes a node that missed the extension, since it may still have the original key.
 #[tokio::test(start_paused = true)]
 async fn release_includes_node_that_missed_extension() {
     let nodes = Nodes::new(2);

@@ -121,7 +121,8 @@ fn waiter_on_dropped_or_idle_runtime_does_not_block_other_runtimes() {
     }
 }
 
-/// The release never runs, because the background task belongs to an idle runtime.
+/// A stalled release doesn't block the next waiter forever. The release never runs, because the
+/// background task belongs to an idle runtime.
 #[test]
 fn stalled_release_blocks_queue_only_temporarily() {
     let first = paused_runtime();
@@ -167,8 +168,8 @@ async fn timeout_accepts_duration_max() {
         .collect();
     sleep(10 * MS).await;
     guard.release().await;
-    for waiting in waiting {
-        waiting.await.unwrap();
+    for waiter in waiting {
+        waiter.await.unwrap();
     }
     nodes.assert_clean(&redlock).await;
 }
@@ -206,7 +207,7 @@ async fn local_lock_handoff_is_cancel_safe() {
             let next = waiting.await.unwrap();
             assert!(
                 start.elapsed() < 50 * MS,
-                "{count} {polls} {:?}",
+                "the handoff took {:?} with {count} nodes after {polls} polls",
                 start.elapsed()
             );
             next.release().await;
@@ -235,7 +236,8 @@ async fn next_waiter_gets_local_lock_after_error() {
     nodes.assert_clean(&redlock).await;
 }
 
-/// The first task's backoff has grown to several seconds, well past the second task's timeout.
+/// Each waiter starts with a fresh backoff. The first task's backoff has grown to several seconds,
+/// well past the second task's timeout.
 #[tokio::test(start_paused = true)]
 async fn next_waiter_does_not_inherit_backoff() {
     let nodes = Nodes::new(3);

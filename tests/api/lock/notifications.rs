@@ -119,7 +119,7 @@ async fn late_and_duplicate_notifications_are_harmless() {
     sleep(10 * MS).await;
     guard.release().await;
     let guard = waiting.await.unwrap().unwrap();
-    let again = tokio::spawn(async move { local.lock("r").timeout(SECOND).await });
+    let next_waiter = tokio::spawn(async move { local.lock("r").timeout(SECOND).await });
     sleep(10 * MS).await;
     nodes.memory(2).deliver_notifications();
     sleep(100 * MS).await;
@@ -127,10 +127,10 @@ async fn late_and_duplicate_notifications_are_harmless() {
     let attempts = nodes.memory(0).calls().acquire;
     assert!(attempts <= 7, "{attempts} attempts");
     guard.release().await;
-    drop(again.await.unwrap().unwrap());
+    drop(next_waiter.await.unwrap().unwrap());
 }
 
-/// The waiter misses the release because its subscriptions are down at the time.
+/// A waiter retries after resubscribing, so it catches a release it missed while unsubscribed.
 #[tokio::test(start_paused = true)]
 async fn waiter_retries_after_resubscribing() {
     let nodes = Nodes::new(3);

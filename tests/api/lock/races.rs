@@ -1,4 +1,6 @@
 //! Tests races between releasing, detaching and renewing a lock, against in-memory nodes.
+//!
+//! Also covers wakers that panic or drop their task, and renewal under load or across runtimes.
 
 use std::{
     sync::{Arc, Mutex, PoisonError, mpsc},
@@ -50,7 +52,7 @@ impl Runtime for DropsGuardOnSleep {
     }
 }
 
-/// The guard is dropped after `lost` sees that the lock is held, but before it has a timer.
+/// `lost` notices a release that happens after it checks the lock but before it creates its timer.
 #[tokio::test(start_paused = true)]
 async fn release_during_first_poll_of_lost_is_not_missed() {
     let nodes = Nodes::new(3);
@@ -74,7 +76,8 @@ async fn release_during_first_poll_of_lost_is_not_missed() {
     );
 }
 
-/// More renewals are due than can run concurrently, so some locks are detached while still queued.
+/// Detaching a lock with `into_lease` doesn't release it, even if its renewal is still queued
+/// because more renewals are due than can run concurrently.
 #[tokio::test(start_paused = true)]
 async fn lock_detached_while_queued_for_renewal_is_not_released() {
     let nodes = Nodes::new(3);
@@ -88,12 +91,12 @@ async fn lock_detached_while_queued_for_renewal_is_not_released() {
     (0..2).for_each(|node| nodes.memory(node).hang());
     // Wait until some renewals are in flight and the rest are queued.
     sleep(SECOND / 3).await;
-    let losses: Vec<_> = guards.iter().map(Guard::loss_signal).collect();
+    let loss_signals: Vec<_> = guards.iter().map(Guard::loss_signal).collect();
     let leases: Vec<_> = guards.into_iter().map(Guard::into_lease).collect();
     (0..2).for_each(|node| nodes.memory(node).resume());
     sleep(SECOND / 2).await;
     assert_eq!(
-        losses
+        loss_signals
             .iter()
             .filter_map(redlocks::LossSignal::reason)
             .next(),
@@ -184,15 +187,15 @@ async fn panicking_waker_does_not_affect_other_locks_and_tasks() {
     // The loss must be reported by the next renewal, not by a waiting task's timer.
     (0..2).for_each(|node| nodes.memory(node).evict(evicted.resource()));
     let loss = evicted.loss_signal();
-    let reported = tokio::spawn(async move { loss.lost().await });
-    assert_eq!(reported.await.unwrap(), Some(LossReason::QuorumLost));
+    let watcher = tokio::spawn(async move { loss.lost().await });
+    assert_eq!(watcher.await.unwrap(), Some(LossReason::QuorumLost));
     drop(waiting);
     sleep(10 * SECOND).await;
     assert!(kept.is_valid(), "renewal stopped for the unrelated lock");
     assert_eq!(nodes.count_keys(), 3, "the lost lock was not released");
 }
 
-/// The nodes respond immediately, so awaiting them never makes the renewal task yield.
+/// The renewal task yields to other tasks even if the nodes always respond immediately.
 #[test]
 fn continuous_renewal_does_not_starve_other_tasks() {
     run_with_timeout(60 * SECOND, || {
@@ -238,7 +241,7 @@ async fn concurrent_renewals_neither_lose_locks_nor_leak_keys() {
                 let lock = redlock.lock(format!("r{holder}"));
                 let guard = lock.clone().timeout(30 * SECOND).await.unwrap();
                 let loss = guard.loss_signal();
-                let reported = (round % 2 == 0).then(|| {
+                let watcher = (round % 2 == 0).then(|| {
                     tokio::spawn({
                         let loss = loss.clone();
                         async move { loss.lost().await }
@@ -272,8 +275,8 @@ async fn concurrent_renewals_neither_lose_locks_nor_leak_keys() {
                     }
                 }
                 assert_eq!(loss.reason(), None);
-                if let Some(reported) = reported {
-                    assert_eq!(reported.await.unwrap(), None);
+                if let Some(watcher) = watcher {
+                    assert_eq!(watcher.await.unwrap(), None);
                 }
             }
         }));
@@ -306,7 +309,7 @@ async fn concurrent_renewals_neither_lose_locks_nor_leak_keys() {
     }
 }
 
-/// The first runtime shuts down while a renewal is in flight.
+/// Renewal resumes on a second runtime if the first shuts down while a renewal is in flight.
 #[test]
 fn renewal_resumes_on_next_runtime() {
     let first = paused_runtime();
@@ -332,7 +335,7 @@ fn renewal_resumes_on_next_runtime() {
     });
 }
 
-/// The nodes are slow, and far more renewals are due than can run concurrently.
+/// When more renewals are due than can run concurrently, the lock that expires soonest goes first.
 #[tokio::test(start_paused = true)]
 #[ignore = "slow"]
 async fn renewal_prioritizes_earliest_expiry() {

@@ -58,8 +58,8 @@ async fn lock_is_renewed_while_its_guard_exists() {
     );
 }
 
-/// The background task sleeps for a second, and the new locks come due before, as and after it
-/// wakes.
+/// New locks are renewed whether they come due before, as or after the background task wakes from
+/// its one-second sleep.
 #[tokio::test(start_paused = true)]
 async fn locks_acquired_while_renewal_task_sleeps_are_renewed() {
     let nodes = Nodes::new(1);
@@ -525,7 +525,8 @@ async fn expiry_during_system_suspend_is_reported_soon_after_resume() {
     );
 }
 
-/// Two runtimes in the same process can have different clocks.
+/// A lease is trusted for at most its TTL, because two runtimes in the same process can have
+/// different clocks.
 #[tokio::test(start_paused = true)]
 async fn lease_from_another_clock_is_valid_for_at_most_its_ttl() {
     let nodes = Nodes::new(3);
@@ -587,7 +588,8 @@ async fn locks_survive_panic_during_renewal() {
     );
 }
 
-/// The loss is reported slightly early, but synchronous code may rely on the full validity period.
+/// No other client gets the lock until its validity ends. The loss is reported slightly early, but
+/// synchronous code may rely on the full validity period.
 #[tokio::test(start_paused = true)]
 async fn mutual_exclusion_holds_for_full_validity() {
     let nodes = Nodes::new(3);

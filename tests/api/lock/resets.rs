@@ -32,7 +32,8 @@ async fn extend_until_lost(guard: &Guard) -> u32 {
     extended
 }
 
-/// The nodes delete the key at different times, and the holder restores it in between.
+/// `reset_all` removes the lock even if the nodes delete the key at different times and the holder
+/// restores it in between.
 #[tokio::test(start_paused = true)]
 async fn reset_all_removes_lock_despite_concurrent_extensions() {
     for (list_delays, release_delays) in [
@@ -169,7 +170,8 @@ async fn start_waiter(redlock: &Redlock) -> JoinHandle<Result<Guard, Error>> {
     waiting
 }
 
-/// Without a notification, the holder would take 20 seconds to notice, and the waiter 5 seconds.
+/// A reset notifies the client's own holder and waiter immediately. Without a notification, the
+/// holder would take 20 seconds to notice, and the waiter 5 seconds.
 #[tokio::test(start_paused = true)]
 async fn reset_notifies_local_holder_and_waiter() {
     for (all, renewal) in [
@@ -236,7 +238,7 @@ async fn reset_of_one_resource_invalidates_multi_lock() {
     );
 }
 
-/// The key still exists on a quorum.
+/// A lock survives a reset that reaches only a minority, because a quorum still has its key.
 #[tokio::test(start_paused = true)]
 async fn lock_survives_reset_on_minority() {
     let nodes = Nodes::new(3);

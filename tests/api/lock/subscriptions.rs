@@ -22,7 +22,8 @@ use tokio::time::sleep;
 
 use crate::support::{MS, SECOND};
 
-/// The next waiter inherits the previous waiter's subscriptions, including their timers.
+/// Subscriptions can outlive the runtime that created them. The next waiter inherits the previous
+/// waiter's subscriptions, including their timers.
 #[test]
 fn subscriptions_can_be_dropped_on_another_runtime_after_shutdown() {
     let runtime = || {

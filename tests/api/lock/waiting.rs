@@ -37,7 +37,8 @@ async fn retry_limit_applies_to_no_quorum_but_not_contention() {
     assert!(start.elapsed() >= 59 * SECOND);
 }
 
-/// No single outage exhausts the retry limit, but together they would.
+/// The retry count resets whenever a quorum responds. No single outage exhausts the retry limit,
+/// but together they would.
 #[tokio::test(start_paused = true)]
 async fn reaching_quorum_resets_retry_count() {
     let nodes = Nodes::new(3);
@@ -212,7 +213,7 @@ async fn error_message_names_every_node_that_did_not_grant() {
     );
 }
 
-/// Also covers timeouts that are only slightly longer than the node timeout.
+/// A waiter keeps trying until its timeout elapses, even if the timeout is short.
 #[tokio::test(start_paused = true)]
 async fn waiter_uses_its_full_timeout() {
     let nodes = Nodes::new(3);
@@ -229,7 +230,8 @@ async fn waiter_uses_its_full_timeout() {
     waiting.await.unwrap().unwrap().release().await;
 }
 
-/// Other Redlock libraries don't send a notification when they release a lock.
+/// A waiter still gets the lock when competing with other Redlock libraries, which don't send
+/// release notifications.
 #[tokio::test(start_paused = true)]
 async fn waiter_is_not_starved_by_other_libraries() {
     let nodes = Nodes::new(3);

@@ -1,4 +1,4 @@
-//! Error handling in `get_or_compute` when the in-memory cache or lock nodes fail.
+//! Tests error handling in `get_or_compute` when the in-memory cache or lock nodes fail.
 
 use anyhow::anyhow;
 use redlock_testkit::{CacheFault, Fault, RequestKind};
@@ -39,7 +39,8 @@ async fn cache_outage_is_an_error() {
     assert_eq!(setup.nodes.memory(0).calls().acquire, 0);
 }
 
-/// The cache fails between the initial read and the second one, made under the lock.
+/// The lock is released if the cache fails between the initial read and the second one, made under
+/// the lock.
 #[tokio::test(start_paused = true)]
 async fn cache_outage_releases_held_lock() {
     let setup = Setup::new();

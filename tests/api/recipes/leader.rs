@@ -1,5 +1,5 @@
-//! Leader election with `Election::run` on in-memory nodes: failover, observers, graceful shutdown
-//! and progress timeouts.
+//! Tests leader election with `Election::run` on in-memory nodes: failover, observers, graceful
+//! shutdown and progress timeouts.
 
 use std::sync::{
     Arc, Mutex,

@@ -1,5 +1,5 @@
-//! Background leader election with `Election::spawn` and its `Leadership` handle, on in-memory
-//! nodes.
+//! Tests background leader election with `Election::spawn` and its `Leadership` handle, on
+//! in-memory nodes.
 
 use std::time::Duration;
 
@@ -178,7 +178,8 @@ async fn step_down_ends_only_given_term_and_keeps_campaigning() {
     assert_eq!(leadership.term().unwrap().fence(), second.fence());
 }
 
-/// Drops the handles either mid-attempt or after they're elected. The last node is the slowest.
+/// `flush` waits for even the slowest node to release, whether the handles are dropped mid-attempt
+/// or after they're elected.
 #[tokio::test(start_paused = true)]
 async fn flush_waits_for_dropped_handle_to_release_on_all_nodes() {
     for age in [7 * MS, 200 * MS] {

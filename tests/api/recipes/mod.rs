@@ -1,4 +1,4 @@
-//! Tests for the recipes, on in-memory nodes with Tokio's clock paused.
+//! Tests the recipes on in-memory nodes with Tokio's clock paused.
 
 mod caching;
 mod caching_outages;

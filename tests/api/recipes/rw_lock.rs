@@ -1,4 +1,4 @@
-//! The read-write lock on in-memory nodes: mutual exclusion, starvation and the reader limit.
+//! Tests the read-write lock on in-memory nodes: mutual exclusion, starvation and the reader limit.
 
 use redlocks::{Error, Guard, Redlock, recipes::RwLock};
 use tokio::time::{Instant, sleep};
@@ -51,7 +51,8 @@ async fn lock_admits_many_readers_or_one_writer() {
     assert!(start.elapsed() < 20 * MS, "{:?}", start.elapsed());
 }
 
-/// The readers overlap, so at least one of them always holds the lock.
+/// A writer gets its turn even though overlapping readers would otherwise never leave the lock
+/// free.
 #[tokio::test(start_paused = true)]
 async fn readers_do_not_starve_writer() {
     let nodes = Nodes::new(3);
@@ -105,7 +106,7 @@ async fn writer_acquires_promptly_after_local_waiting_reader() {
     assert!(start.elapsed() < 300 * MS, "{:?}", start.elapsed());
 }
 
-/// Another writer is always waiting.
+/// A reader gets its turn even though another writer is always waiting.
 #[tokio::test(start_paused = true)]
 async fn writers_do_not_starve_reader() {
     let nodes = Nodes::new(3);

@@ -1,5 +1,5 @@
-//! The semaphore on in-memory nodes: permit limits, waking waiters, fairness, and recovery from
-//! crashes and outages.
+//! Tests the semaphore on in-memory nodes: permit limits, waking waiters, fairness, and recovery
+//! from crashes and outages.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -145,8 +145,9 @@ async fn releasing_multiple_permits_wakes_as_many_waiters() {
     }
 }
 
-/// A waiter with several permits to choose from abandons a split vote early. If it needed the slow
-/// node's vote, that costs it one retry delay.
+/// A waiter gets a permit even if the slow node casts the deciding vote. A waiter with several
+/// permits to choose from abandons a split vote early. If it needed the slow node's vote, that
+/// costs it one retry delay.
 #[tokio::test(start_paused = true)]
 async fn slow_node_decides_split_vote() {
     for permits in [1, 2] {
@@ -200,7 +201,8 @@ async fn crashed_holders_permit_expires_after_ttl() {
     drop(other);
 }
 
-/// Other callers keep taking single permits, so the permits are never all free by chance.
+/// `acquire_many` succeeds even though other callers keep taking single permits, so the permits are
+/// never all free by chance.
 #[tokio::test(start_paused = true)]
 async fn acquire_many_is_not_starved() {
     let nodes = Nodes::new(3);
@@ -301,7 +303,8 @@ async fn invalid_counts_and_names_are_rejected_before_any_request() {
     assert_eq!(error.to_string(), expected);
 }
 
-/// Metrics would be wrong if events named every permit, or if one wait counted as several calls.
+/// Waiting for a permit is reported as a single acquisition. Metrics would be wrong if events named
+/// every permit, or if one wait counted as several calls.
 #[tokio::test(start_paused = true)]
 async fn observers_see_one_wait_and_only_the_acquired_permit() {
     #[derive(Debug, Default)]

@@ -77,7 +77,8 @@ async fn client_under_load_recovers_after_slot_migration(adapter: Adapter) {
     }
 }
 
-/// The connections stay open, as they would if the master's host disappeared.
+/// Clients switch to the promoted replica even if their connections to the former master stay open,
+/// as they would if its host disappeared.
 #[tokio::test]
 #[ignore = "cluster"]
 async fn clients_recover_after_failover_from_unresponsive_master() {

@@ -33,39 +33,39 @@ fn address(server: &Server) -> String {
 }
 
 /// Acquires locks with the prefix `order:`, each with its own token.
-async fn hold(node: &AnyNode, locks: usize) -> HashSet<(String, Token)> {
+async fn acquire_locks(node: &AnyNode, locks: usize) -> HashSet<(String, Token)> {
     let mut held = HashSet::new();
     for name in (0..locks).map(|number| format!("order:{number}")) {
-        let mine = token(&name);
-        node.acquire(&resource(&name), &mine, ttl(HOUR))
+        let lock_token = token(&name);
+        node.acquire(&resource(&name), &lock_token, ttl(HOUR))
             .await
             .unwrap();
-        held.insert((name, mine));
+        held.insert((name, lock_token));
     }
     held
 }
 
-/// Lists the `order:` locks starting at `from`, and returns them along with the page count.
+/// Lists the `order:` locks starting at `cursor`, and returns them along with the page count.
 async fn list(
     node: &AnyNode,
-    mut from: Option<Cursor>,
+    mut cursor: Option<Cursor>,
 ) -> Result<(HashSet<(String, Token)>, usize), NodeError> {
     let mut found = HashSet::new();
     let mut pages = 0;
     loop {
-        let page = node.list("order:", from.as_ref()).await?;
+        let page = node.list("order:", cursor.as_ref()).await?;
         pages += 1;
         assert!(
             page.locks.len() < 500,
-            "{} locks on one page",
+            "expected fewer than 500 locks per page, got {}",
             page.locks.len()
         );
         for held in page.locks {
             assert!(held.remaining.unwrap() > Duration::from_secs(1));
             found.insert((held.resource.to_string(), held.token.unwrap()));
         }
-        from = page.next;
-        if from.is_none() {
+        cursor = page.next;
+        if cursor.is_none() {
             return Ok((found, pages));
         }
     }
@@ -84,8 +84,8 @@ async fn assert_complete_listing(node: &AnyNode, held: &HashSet<(String, Token)>
     .await;
 }
 
-/// Returns the cursor for the second page.
-async fn second_page(node: &AnyNode) -> Cursor {
+/// Lists the first page of `order:` locks and returns the cursor for the second.
+async fn second_page_cursor(node: &AnyNode) -> Cursor {
     node.list("order:", None).await.unwrap().next.unwrap()
 }
 
@@ -96,13 +96,13 @@ each_adapter!(
 async fn listing_paginates_across_all_masters(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.cluster(cluster.urls());
-    let held = hold(&node, 2_000).await;
+    let held = acquire_locks(&node, 2_000).await;
     node.acquire(&resource("other"), &token("mine"), ttl(HOUR))
         .await
         .unwrap();
     let (found, pages) = list(&node, None).await.unwrap();
     assert_eq!(found, held);
-    assert!(pages >= 6, "{pages} pages");
+    assert!(pages >= 6, "expected at least 6 pages, got {pages}");
 }
 
 each_adapter!(
@@ -112,11 +112,11 @@ each_adapter!(
 async fn listing_fails_if_master_crashes_between_pages(adapter: Adapter) {
     let mut cluster = partial_coverage_cluster();
     let node = adapter.cluster(cluster.urls());
-    hold(&node, 1_000).await;
-    let from = second_page(&node).await;
+    acquire_locks(&node, 1_000).await;
+    let cursor = second_page_cursor(&node).await;
     let first = masters_in_order(&cluster)[0];
     cluster[first].kill();
-    node.list("order:", Some(&from)).await.unwrap_err();
+    node.list("order:", Some(&cursor)).await.unwrap_err();
 }
 
 each_adapter!(
@@ -125,9 +125,9 @@ each_adapter!(
 );
 async fn listing_fails_until_every_master_is_reachable(adapter: Adapter) {
     let mut cluster = partial_coverage_cluster();
-    hold(&adapter.cluster(cluster.urls()), 100).await;
+    acquire_locks(&adapter.cluster(cluster.urls()), 100).await;
     cluster[1].kill();
-    // The node connects while a master is down.
+    // Open a new node, so that it first connects while a master is down.
     let node = adapter.cluster(cluster.urls());
     for _ in 0..3 {
         list(&node, None).await.unwrap_err();
@@ -181,7 +181,7 @@ async fn listing_discovers_new_master(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     move_all_slots(&cluster, 2, 1).await;
     let node = adapter.cluster(cluster.urls());
-    let held = hold(&node, 30).await;
+    let held = acquire_locks(&node, 30).await;
     assert_eq!(list(&node, None).await.unwrap().0, held);
     cluster
         .move_slot(cluster.slot("order:7").unwrap(), 2)
@@ -193,14 +193,15 @@ each_adapter!(
     #[ignore = "cluster"]
     listing_discovers_replacement_master
 );
-/// The number of masters doesn't change, and the former master still responds.
+/// Listing discovers a replacement master even though the number of masters doesn't change and the
+/// former master still responds.
 async fn listing_discovers_replacement_master(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     move_all_slots(&cluster, 2, 1).await;
     let lister = adapter.cluster(cluster.urls());
     assert_eq!(list(&lister, None).await.unwrap().0, HashSet::new());
     move_all_slots(&cluster, 1, 2).await;
-    let held = hold(&adapter.cluster(cluster.urls()), 30).await;
+    let held = acquire_locks(&adapter.cluster(cluster.urls()), 30).await;
     assert_complete_listing(&lister, &held).await;
 }
 
@@ -221,7 +222,7 @@ async fn listing_discovers_new_master_with_acl_key_restrictions(adapter: Adapter
     cluster
         .move_slot(cluster.slot("order:7").unwrap(), 2)
         .unwrap();
-    let held = hold(&adapter.cluster(cluster.urls()), 30).await;
+    let held = acquire_locks(&adapter.cluster(cluster.urls()), 30).await;
     assert_complete_listing(&lister, &held).await;
 }
 
@@ -237,7 +238,7 @@ async fn listing_discovers_second_master(adapter: Adapter) {
     cluster
         .move_slot(cluster.slot("order:7").unwrap(), 1)
         .unwrap();
-    let held = hold(&adapter.cluster(cluster.urls()), 30).await;
+    let held = acquire_locks(&adapter.cluster(cluster.urls()), 30).await;
     assert_complete_listing(&lister, &held).await;
 }
 
@@ -248,8 +249,9 @@ each_adapter!(
 async fn cursor_with_unknown_master_is_rejected(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.cluster(cluster.urls());
-    let held = hold(&node, 600).await;
-    let from = String::from_utf8(second_page(&node).await.as_bytes().to_vec()).unwrap();
+    let held = acquire_locks(&node, 600).await;
+    let valid_cursor =
+        String::from_utf8(second_page_cursor(&node).await.as_bytes().to_vec()).unwrap();
 
     // This listener detects any attempt to connect to an address outside the cluster.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -265,7 +267,7 @@ async fn cursor_with_unknown_master_is_rejected(adapter: Adapter) {
     let first = address(&cluster[masters_in_order(&cluster)[0]]);
     let mut errors = Vec::new();
     for forged in [&*elsewhere, "nowhere:1", "nowhere", ""] {
-        let cursor = Cursor::new(from.replace(&first, forged).into_bytes());
+        let cursor = Cursor::new(valid_cursor.replace(&first, forged).into_bytes());
         errors.push(node.list("order:", Some(&cursor)).await.unwrap_err());
         assert!(grants_lock(&node).await);
     }
@@ -293,13 +295,13 @@ async fn listing_fails_after_failover_between_pages(adapter: Adapter) {
     for position in [0, 2] {
         let cluster = Cluster::start().unwrap();
         let node = adapter.cluster(cluster.urls());
-        let held = hold(&node, 1_200).await;
-        let from = second_page(&node).await;
+        let held = acquire_locks(&node, 1_200).await;
+        let cursor = second_page_cursor(&node).await;
         let index = masters_in_order(&cluster)[position];
         let _new = cluster.replace(index).unwrap();
 
         // The client hasn't seen the failover yet, and the former master still responds.
-        let error = list(&node, Some(from.clone())).await.unwrap_err();
+        let error = list(&node, Some(cursor.clone())).await.unwrap_err();
         assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
         // The client eventually picks up the new topology.
         assert_eventually(
@@ -307,7 +309,7 @@ async fn listing_fails_after_failover_between_pages(adapter: Adapter) {
             async || matches!(list(&node, None).await, Ok((all, _)) if all == held),
         )
         .await;
-        let error = list(&node, Some(from)).await.unwrap_err();
+        let error = list(&node, Some(cursor)).await.unwrap_err();
         assert!(
             error.to_string().contains("the cluster's masters changed"),
             "{error}"
@@ -322,7 +324,7 @@ each_adapter!(
 async fn listing_fails_during_key_migration(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.cluster(cluster.urls());
-    let held = hold(&node, 30).await;
+    let held = acquire_locks(&node, 30).await;
     let slot = cluster.slot("order:7").unwrap();
     let source = cluster.owner(slot).unwrap();
     let target = (source + 1) % 3;
@@ -347,7 +349,7 @@ each_adapter!(
 async fn failed_listing_keeps_connections_open(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.cluster(cluster.urls());
-    hold(&node, 30).await;
+    acquire_locks(&node, 30).await;
     let [target, source, third] = masters_in_order(&cluster)[..] else {
         panic!("expected three masters")
     };
@@ -370,7 +372,7 @@ async fn failed_listing_keeps_connections_open(adapter: Adapter) {
     // The client library may have opened an extra connection to discover masters.
     assert!(
         before.iter().any(|connection| after.contains(connection)),
-        "{before:?}, {after:?}"
+        "expected one of the connections {before:?} to remain in {after:?}"
     );
 }
 
@@ -380,7 +382,7 @@ each_adapter!(
 );
 async fn listing_fails_if_the_cluster_is_down(adapter: Adapter) {
     let mut cluster = Cluster::start().unwrap();
-    hold(&adapter.cluster(cluster.urls()), 30).await;
+    acquire_locks(&adapter.cluster(cluster.urls()), 30).await;
     let page = |server: &Server| {
         let command = [
             "EVAL",
@@ -411,13 +413,13 @@ async fn listing_fails_if_the_cluster_is_down(adapter: Adapter) {
 }
 
 /// Adapts a cluster to the conformance suite.
-struct Masters<'a> {
+struct ClusterSubject<'a> {
     adapter: Adapter,
     cluster: &'a Cluster,
 }
 
 #[async_trait]
-impl Subject for Masters<'_> {
+impl Subject for ClusterSubject<'_> {
     async fn open(&self) -> Arc<dyn LockNode> {
         Arc::new(self.adapter.cluster(self.cluster.urls()))
     }
@@ -439,7 +441,7 @@ async fn cluster_passes_list_and_reset_conformance_rules(adapter: Adapter) {
         }
         assert_conforms(
             rule,
-            &Masters {
+            &ClusterSubject {
                 adapter,
                 cluster: &cluster,
             },
@@ -462,9 +464,9 @@ const RULES: [&str; 8] = [
 
 each_adapter!(
     #[ignore = "cluster"]
-    masters_with_unknown_endpoints_are_checked_and_listed
+    listing_and_eviction_check_work_with_unknown_endpoints
 );
-async fn masters_with_unknown_endpoints_are_checked_and_listed(adapter: Adapter) {
+async fn listing_and_eviction_check_work_with_unknown_endpoints(adapter: Adapter) {
     let options = Options::new().args(["--cluster-preferred-endpoint-type", "unknown-endpoint"]);
     let cluster = Cluster::with(3, &options).unwrap();
     for (name, value) in [("maxmemory", "1gb"), ("maxmemory-policy", "volatile-lru")] {
@@ -473,13 +475,13 @@ async fn masters_with_unknown_endpoints_are_checked_and_listed(adapter: Adapter)
             .unwrap();
     }
     let node = adapter.cluster([cluster[0].url()]);
-    let held = hold(&node, 30).await;
+    let held = acquire_locks(&node, 30).await;
     assert_eq!(list(&node, None).await.unwrap().0, held);
     assert!(reports_eviction(&node));
 }
 
-/// A lone server reports an empty host. `fred` would try to connect to that, so it needs the server
-/// to announce an IP address.
+/// Listing works on a single-server cluster, which reports an empty string as its host. `fred`
+/// would try to connect to that host, so it needs the server to announce an IP address.
 #[tokio::test]
 #[ignore = "cluster"]
 async fn listing_works_on_single_server_cluster() {
@@ -490,7 +492,7 @@ async fn listing_works_on_single_server_cluster() {
     ] {
         let cluster = Cluster::with(1, &options).unwrap();
         let node = adapter.cluster(cluster.urls());
-        let held = hold(&node, 3).await;
+        let held = acquire_locks(&node, 3).await;
         assert_eq!(list(&node, None).await.unwrap().0, held);
     }
 }

@@ -129,8 +129,9 @@ async fn dead_master_affects_only_its_own_resources() {
     assert_eventually(RECOVERY_TIMEOUT, || grants_lock_on(&node, &lost)).await;
 }
 
-/// When a master dies, the `redis` crate retries on other members and returns their redirection,
-/// whether or not the master executed the command first.
+/// A redirection to a dead master is reported as `Delivery::Unknown`. When a master dies, the
+/// `redis` crate retries on other members and returns their redirection, whether or not the master
+/// executed the command first.
 #[tokio::test]
 #[ignore = "cluster"]
 async fn redirection_to_dead_master_is_not_reported_as_unsent() {

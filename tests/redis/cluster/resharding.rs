@@ -74,8 +74,8 @@ each_adapter!(
     flavor = "multi_thread",
     worker_threads = 2
 );
-/// The fenced waiter needs the lock and its counter on the same master, so it gets `TRYAGAIN`
-/// throughout the migration.
+/// A lock and its waiters survive a migration that outlasts the TTL. The fenced waiter needs the
+/// lock and its counter on the same master, so it gets `TRYAGAIN` throughout the migration.
 async fn lock_and_waiters_survive_slow_migration(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let client = || redlock(adapter.open(&cluster_url(&cluster)));

@@ -57,8 +57,9 @@ async fn skipped_reply_on_custom_adapter_grants_nothing() {
     .await;
 }
 
-/// After a reconnect, `redis` 1.8 resubscribes to all channels with one command. It expects one
-/// confirmation, and delivers the others to whichever commands come next.
+/// A node neither grants nor renews another client's lock while its cluster connection
+/// resubscribes. After a reconnect, `redis` 1.8 resubscribes to all channels with one command. It
+/// expects one confirmation, and delivers the others to whichever commands come next.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "cluster"]
 async fn resubscribing_cluster_connection_neither_grants_nor_renews() {
@@ -108,7 +109,8 @@ async fn resubscribing_cluster_connection_neither_grants_nor_renews() {
     assert!(guard.release().await.is_released());
 }
 
-/// Echoing the lock's token wouldn't prevent this, because both renewals have the same token.
+/// The reply to an earlier renewal can't be used to extend or adopt a lost lock. Echoing the lock's
+/// token in replies wouldn't be enough, because both renewals have the same token.
 #[tokio::test]
 async fn earlier_renewal_reply_neither_prolongs_nor_transfers_a_lock() {
     let server = Server::start().unwrap();
@@ -243,7 +245,7 @@ async fn assert_skipped_reply_grants_nothing<F: Future<Output = ()> + Send + 'st
 
 #[track_caller]
 fn assert_mismatch(result: Result<impl Debug, impl Display>) {
-    let error = result.expect_err("a mismatched reply was accepted");
+    let error = result.expect_err("a mismatched reply should be rejected");
     assert!(error.to_string().contains("another command"), "{error}");
 }
 

@@ -43,8 +43,9 @@ fn exhaustive_fred_config() {
     assert_survives_outages(Kind::FredConfig);
 }
 
-/// The suite can't run on a cluster, whose client bypasses the proxy by connecting to the addresses
-/// that the servers announce. This test covers the outages that don't need a proxy.
+/// A cluster connection recovers after a master hangs or crashes. The full suite can't run on a
+/// cluster, whose client bypasses the proxy by connecting to the addresses that the servers
+/// announce.
 #[tokio::test]
 #[ignore = "cluster"]
 async fn cluster_connection() {
@@ -116,7 +117,7 @@ fn skip_reason(kind: Kind, outage: Outage) -> Option<&'static str> {
         }
         Outage::Killed
         | Outage::Refused
-        | Outage::CutMidReply
+        | Outage::DisconnectMidReply
         | Outage::LostReplies
         | Outage::LostRequests
         | Outage::LateRequest

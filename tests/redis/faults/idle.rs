@@ -217,6 +217,7 @@ fn client(node: impl LockNode) -> Redlock {
     builder().node(node).build().unwrap()
 }
 
+/// Advances the clock far enough that the next request triggers a health check.
 async fn stay_idle() {
     time::pause();
     time::advance(Duration::from_secs(31)).await;

@@ -146,7 +146,8 @@ async fn persistent_and_quarantined_servers_cause_no_warning(adapter: Adapter) {
 }
 
 each_adapter!(server_loading_aof_causes_no_warning);
-/// Redis reports AOF as disabled while it's loading the file.
+/// A server that's loading its append-only file (AOF) causes no warning, even though Redis reports
+/// AOF as disabled during the load.
 async fn server_loading_aof_causes_no_warning(adapter: Adapter) {
     let server = start_loading();
     let node = adapter.node(&server);

@@ -280,8 +280,7 @@ each_adapter!(
     flavor = "multi_thread",
     worker_threads = 2
 );
-/// Server settings are only checked once a minute, so a `BUSY` reply must not cause the check to be
-/// skipped.
+/// A `BUSY` reply must not make the node skip its settings check, which only runs once a minute.
 async fn busy_server_does_not_bypass_settings_check(adapter: Adapter) {
     let evicting = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"];
     let server = Options::new().args(evicting).start().unwrap();

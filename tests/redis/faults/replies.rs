@@ -42,7 +42,8 @@ async fn refusal_reports_zero_ttl_if_key_just_expired(adapter: Adapter) {
 }
 
 each_adapter!(acquire_outcome_is_unknown_if_holder_cannot_be_read);
-/// The key may contain our own token, so cleanup must not skip this node.
+/// If `SET` is refused and the holder can't be read, the outcome is unknown. The key may contain
+/// our own token, so cleanup must not skip this node.
 async fn acquire_outcome_is_unknown_if_holder_cannot_be_read(adapter: Adapter) {
     let server = Server::start().unwrap();
     let (fake, node) = connect(adapter, &server).await;

@@ -44,7 +44,8 @@ async fn request_succeeds_after_server_idle_timeout(adapter: Adapter) {
 }
 
 each_adapter!(sync request_succeeds_after_disconnect_while_runtime_is_not_running);
-/// A synchronous application might only drive its runtime while it's using a lock.
+/// The next request succeeds even if the connection closed while the runtime wasn't running. A
+/// synchronous application might only drive its runtime while it's using a lock.
 fn request_succeeds_after_disconnect_while_runtime_is_not_running(adapter: Adapter) {
     for server in plain_and_tls_servers(&Options::new()) {
         let node = adapter.node(&server);
@@ -72,7 +73,7 @@ async fn dead_connection_is_replaced_if_reconnect_succeeds(adapter: Adapter) {
     // connection.
     assert!(
         start.elapsed() > Duration::from_secs(2),
-        "{:?}",
+        "reconnected after only {:?}",
         start.elapsed()
     );
     proxy.deliver();
@@ -148,7 +149,8 @@ async fn timed_out_requests_execute_once_and_in_order(adapter: Adapter) {
 }
 
 each_adapter!(connection_survives_long_server_hang);
-/// The node must not reconnect: commands on a new connection could overtake those on the old one.
+/// The node keeps its connection while the server hangs, because commands on a new connection could
+/// overtake those on the old one.
 async fn connection_survives_long_server_hang(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter

@@ -1,4 +1,6 @@
 //! Verifies pub/sub release notifications with `fred`, against real and simulated Redis servers.
+//!
+//! A subscriber flag is an expiring key that tells a releasing client that someone is subscribed.
 
 use std::time::Duration;
 
@@ -65,9 +67,9 @@ async fn rejected_subscription_does_not_affect_others() {
             let error = subscribe(&node, "forbidden").await.err().unwrap();
             assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
             assert!(error.to_string().contains("NOPERM"), "{error}");
-            let also = subscribe(&node, "also").await.unwrap();
+            let other_subscription = subscribe(&node, "also").await.unwrap();
             assert_release_notifies(&node, "allowed", &mut notifications).await;
-            drop(also);
+            drop(other_subscription);
         }
         // One connection for commands, and one for notifications.
         assert_eq!(server.connections().unwrap().len(), 2);
@@ -174,7 +176,7 @@ async fn delayed_replies_are_matched_to_their_commands() {
         for _ in 0..3 {
             let error = subscribe(&node, "forbidden").await.err().unwrap();
             assert!(error.to_string().contains("NOPERM"), "{error}");
-            let _also = subscribe(&node, "also").await.unwrap();
+            let _other_subscription = subscribe(&node, "also").await.unwrap();
         }
         assert!(
             futures::poll!(notifications.next()).is_pending(),
@@ -220,14 +222,14 @@ async fn every_subscriber_is_notified_after_buffer_overflow() {
 async fn idle_subscriptions_stay_open() {
     let server = Server::start().unwrap();
     let nodes = restricted_nodes(&server);
-    let mut all = join_all(nodes.iter().map(|node| subscribe(node, "allowed"))).await;
+    let mut subscriptions = join_all(nodes.iter().map(|node| subscribe(node, "allowed"))).await;
     let before = server.calls("ping").unwrap();
     // Wait for a few of the nodes' periodic health checks.
     assert_eventually(TEST_TIMEOUT, || async {
         server.calls("ping").unwrap() > before + 3
     })
     .await;
-    for (node, notifications) in nodes.iter().zip(&mut all) {
+    for (node, notifications) in nodes.iter().zip(&mut subscriptions) {
         assert_release_notifies(node, "allowed", notifications.as_mut().unwrap()).await;
     }
 }

@@ -89,13 +89,13 @@ async fn assert_detected(outage: Outage, defect: Defect, expected: &str) {
 #[tokio::test]
 async fn resent_command_is_detected() {
     let expected = "got a response during the outage: Ok(Granted";
-    assert_detected(Outage::CutMidReply, Defect::Resends, expected).await;
+    assert_detected(Outage::DisconnectMidReply, Defect::Resends, expected).await;
 }
 
 #[tokio::test]
 async fn wrong_delivery_status_is_detected() {
     assert_detected(
-        Outage::CutMidReply,
+        Outage::DisconnectMidReply,
         Defect::ReportsNotSent,
         "but its delivery is NotSent",
     )

@@ -64,7 +64,8 @@ fn connection_can_be_cut_mid_reply() {
     assert_responds(&client(&proxy));
 }
 
-/// Otherwise, another pooled connection's handshake could consume the fault.
+/// A fault only affects the connection whose request triggered it. Otherwise, another pooled
+/// connection's handshake could consume the fault.
 #[test]
 fn request_triggered_fault_does_not_affect_other_connections() {
     let (server, proxy) = start();
@@ -160,7 +161,8 @@ fn connections_can_be_refused_and_accepted_again() {
     }
 }
 
-/// We can't just count the process's threads and sockets, because other tests run concurrently.
+/// Dropping a proxy closes its connections and its port. The test checks each one directly, because
+/// concurrent tests would skew a count of the process's threads and sockets.
 #[test]
 fn dropping_a_proxy_closes_its_connections_and_its_port() {
     let (server, proxy) = start();
@@ -177,6 +179,7 @@ fn dropping_a_proxy_closes_its_connections_and_its_port() {
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
     while !server.connections().unwrap().is_empty() {}
     let sockets = fs::read_to_string("/proc/net/tcp").unwrap();
+    // `0100007F` is 127.0.0.1, and `0A` is the `LISTEN` state.
     let listening = format!("0100007F:{port:04X} 00000000:0000 0A");
     assert!(!sockets.contains(&listening));
 }

@@ -112,7 +112,8 @@ fn assert_partial_reset(redlock: &blocking::Redlock, servers: &[Server]) {
     assert_eq!(failed, ["4"]);
 }
 
-/// The background thread drives the cache's connection while the calling threads compute.
+/// Only one of several threads computes the value. The background thread drives the cache's
+/// connection while the calling threads compute.
 #[test]
 fn get_or_compute_runs_once_across_threads() {
     let servers = five_servers();

@@ -91,7 +91,7 @@ async fn value_is_returned_despite_quorum_loss_during_compute(libraries: Librari
 }
 
 also_with_mixed_libraries!(compute_lock_can_be_listed_and_reset);
-/// Cached values are neither listed nor reset.
+/// The lock that guards a computation can be listed and reset, but cached values can't.
 async fn compute_lock_can_be_listed_and_reset(libraries: Libraries) {
     let servers = five_servers();
     let (clients, _) = clients(libraries, &servers);
@@ -113,15 +113,15 @@ async fn compute_lock_can_be_listed_and_reset(libraries: Libraries) {
         }
     };
     let found = clients[0].get_while(reset).await;
-    for listed in listed.iter().chain(&removed) {
+    for entry in listed.iter().chain(&removed) {
         assert_eq!(
-            listed.as_ref().unwrap().resource().as_str(),
+            entry.as_ref().unwrap().resource().as_str(),
             "rates#redlocks:compute"
         );
     }
     assert!(
         listed.len() >= 3 && removed.len() >= 3,
-        "{listed:?} {removed:?}"
+        "expected at least 3 of each, but listed {listed:?} and removed {removed:?}"
     );
     assert_eq!(found, "1");
     assert!(redlock.flush(FLUSH_TIMEOUT).await);

@@ -23,6 +23,7 @@ async fn processes_acquire_in_fifo_order() {
     let servers = Servers::start(3).unwrap();
     let holder = Libraries::RedisRs.redlock(&servers);
     let guard = holder.lock("r").fenced().await.unwrap();
+    // Each server stores two keys: the lock and its fencing counter.
     wait_until("all servers have the lock", async || {
         count_keys(&servers) == 6
     })

@@ -71,7 +71,8 @@ async fn work(
     result
 }
 
-/// Set `SETS_SECS` to change the duration.
+/// Tasks that lock overlapping sets in varying order neither deadlock nor lose updates. Set
+/// `SETS_SECS` to change the duration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overlapping_sets_keep_mutual_exclusion_without_deadlock() {
     let seconds = env::var("SETS_SECS").map_or(1, |seconds| seconds.parse().unwrap());

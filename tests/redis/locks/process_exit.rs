@@ -34,8 +34,8 @@ fn assert_released(how: &str, servers: &Servers) {
     );
 }
 
-/// An exiting process waits at most one second for the release, which may not be enough on a loaded
-/// machine.
+/// A lock is released when `main` returns or panics. An exiting process waits at most one second
+/// for the release, which may not be enough on a loaded machine.
 #[test]
 #[ignore = "slow"]
 fn lock_is_released_when_main_returns() {
@@ -68,7 +68,8 @@ fn exhaustive_lock_is_released_on_two_hundred_consecutive_exits() {
     }
 }
 
-/// The connection closes with the application's runtime, so the lock may remain until it expires.
+/// A process that locks over the application's own connection exits without hanging. The connection
+/// closes with the application's runtime, so the lock may remain until it expires.
 #[test]
 fn process_with_borrowed_connection_exits_promptly() {
     let servers = Servers::start(1).unwrap();
@@ -108,7 +109,7 @@ fn exit_during_borrowed_connection_reconnect_does_not_panic() {
     );
 }
 
-/// `process::exit` runs no destructors.
+/// The lock remains until it expires, because `process::exit` runs no destructors.
 #[test]
 fn process_exit_leaves_lock_to_expire() {
     let servers = Servers::start(1).unwrap();
@@ -118,7 +119,8 @@ fn process_exit_leaves_lock_to_expire() {
     assert!((1..=10_000).contains(&left), "{left}");
 }
 
-/// Depends on the same one-second limit as [`lock_is_released_when_main_returns`].
+/// An exiting process releases its lock on the servers that respond. This depends on the same
+/// one-second limit as [`lock_is_released_when_main_returns`].
 #[test]
 #[ignore = "slow"]
 fn unresponsive_server_does_not_block_release_on_exit() {

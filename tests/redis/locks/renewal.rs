@@ -26,8 +26,9 @@ also_with_mixed_libraries!(
     flavor = "multi_thread",
     worker_threads = 2
 );
-/// A long grace period keeps the keys alive well after the locks become invalid. The virtual-time
-/// tests check exactly when the loss is reported.
+/// A holder that loses its quorum is notified while its keys still exist. A long grace period keeps
+/// the keys alive well after the locks become invalid. The virtual-time tests check exactly when
+/// the loss is reported.
 async fn quorum_loss_is_reported_before_keys_expire(libraries: Libraries) {
     let servers = five_servers();
     let ttl = 6_000 * MS;
@@ -135,6 +136,7 @@ async fn crashed_holders_lock_expires_after_ttl_and_grace(libraries: Libraries) 
         ttls.sort_unstable();
         Duration::from_millis(ttls[1].unsigned_abs())
     };
+    // Wait until the holder has renewed the lock at least once.
     let initial_expiry = Instant::now() + ttl + grace + 10 * MS;
     while Instant::now() + remaining_ttl() < initial_expiry {
         tokio::time::sleep(10 * MS).await;

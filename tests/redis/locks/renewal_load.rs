@@ -19,7 +19,8 @@ also_with_mixed_libraries!(
     flavor = "multi_thread",
     worker_threads = 2
 );
-/// Set `HOLD_LOCKS` to change the number of locks and `HOLD_SECS` for a minimum duration.
+/// One process keeps all of its locks renewed. Set `HOLD_LOCKS` to change the number of locks and
+/// `HOLD_SECS` for a minimum duration.
 async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
     let servers = five_servers();
     let locks = env::var("HOLD_LOCKS").map_or(1_000, |locks| locks.parse().unwrap());

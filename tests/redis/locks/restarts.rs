@@ -101,7 +101,8 @@ async fn trust_policy_breaks_mutual_exclusion_after_data_loss() {
     assert!(observed.overlap, "{observed:?}");
 }
 
-/// The conformance suite also checks that a quarantined node grants nothing.
+/// Quarantining a server that lost its data keeps a second client from acquiring a held lock. The
+/// conformance suite also checks that a quarantined node grants nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn quarantine_preserves_mutual_exclusion_after_data_loss() {

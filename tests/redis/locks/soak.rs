@@ -115,7 +115,8 @@ also_with_mixed_libraries!(
     flavor = "multi_thread",
     worker_threads = 2
 );
-/// Set `SOAK_SECS` to change the duration.
+/// No two tasks hold the same lock while servers fail, and nothing is leaked. Set `SOAK_SECS` to
+/// change the duration.
 async fn mutual_exclusion_holds_during_server_failures(libraries: Libraries) {
     let seconds = env::var("SOAK_SECS").map_or(1, |seconds| seconds.parse().unwrap());
     soak(libraries, seconds).await;

@@ -223,7 +223,8 @@ each_adapter!(
     flavor = "multi_thread",
     worker_threads = 2
 );
-/// Managed services close a connection when its auth token expires, unless it has reauthenticated.
+/// An open connection reauthenticates when the password changes. Managed services close a
+/// connection when its auth token expires, unless it has reauthenticated.
 async fn open_connection_reauthenticates(adapter: Adapter) {
     let server = with_user().start().unwrap();
     let passwords = Passwords::new();

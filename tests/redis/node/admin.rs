@@ -85,7 +85,8 @@ async fn key_without_expiry_is_rejected_and_left_intact(adapter: Adapter) {
 }
 
 each_adapter!(replayed_reset_does_not_delete_next_holders_lock);
-/// Some client libraries resend commands after reconnecting.
+/// Replaying a reset leaves the next holder's lock intact. This matters because some client
+/// libraries resend commands after reconnecting.
 async fn replayed_reset_does_not_delete_next_holders_lock(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);

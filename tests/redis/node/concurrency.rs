@@ -62,7 +62,7 @@ async fn connected(node: AnyNode) -> AnyNode {
 }
 
 each_adapter!(each_request_is_a_separate_command);
-/// A sharding proxy routes each command by a single key, so requests must never be merged.
+/// Requests are never merged, because a sharding proxy routes each command by a single key.
 async fn each_request_is_a_separate_command(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = connected(adapter.node(&server)).await;
@@ -95,6 +95,7 @@ async fn only_one_concurrent_release_of_a_lock_succeeds(adapter: Adapter) {
 each_adapter!(acl_denial_fails_only_the_affected_request);
 async fn acl_denial_fails_only_the_affected_request(adapter: Adapter) {
     let server = Server::start().unwrap();
+    // Allow every resource in the burst except `r9`.
     let rules = ["+@all", "resetkeys", "~redlocks:*", "~r??", "~r[0-8]"];
     let node = connected(node_with_acl(adapter, &server, &rules)).await;
     for operation in [acquire(), RELEASE] {
@@ -180,6 +181,7 @@ async fn concurrent_requests_receive_their_own_replies(adapter: Adapter) {
         .collect();
     let mine = token("mine");
     let theirs = token("theirs");
+    // The resources cycle through three states: free, held by another client, and not a lock.
     for index in (0..300).filter(|index| index % 3 == 1) {
         let name = format!("r{index}");
         server
@@ -199,7 +201,7 @@ async fn concurrent_requests_receive_their_own_replies(adapter: Adapter) {
             0 => assert_eq!(vote.unwrap(), Vote::granted()),
             1 => {
                 let Vote::Refused(Refusal::HeldByAnother { holder, .. }) = vote.unwrap() else {
-                    panic!("r{index} is held")
+                    panic!("r{index} should be held by another client")
                 };
                 assert_eq!(holder, Some(theirs.fingerprint()));
             }

@@ -61,7 +61,8 @@ async fn refusal_reports_remaining_ttl(adapter: Adapter) {
 }
 
 each_adapter!(resp3 token_is_not_mistaken_for_pubsub_message);
-/// `fred` mistakes a three-element array starting with one of these words for a pub/sub message.
+/// The tokens `subscribe` and `message` work like any other, even though `fred` mistakes a
+/// three-element array starting with either word for a pub/sub message.
 async fn token_is_not_mistaken_for_pubsub_message(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);

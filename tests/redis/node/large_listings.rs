@@ -78,10 +78,10 @@ async fn assert_listing_does_not_block(adapter: Adapter, locks: usize) {
     );
 
     let mut found = BTreeMap::new();
-    let mut from = None;
+    let mut cursor = None;
     let mut pages = 0;
     loop {
-        let page = node.list("job:", from.as_ref()).await.unwrap();
+        let page = node.list("job:", cursor.as_ref()).await.unwrap();
         let commands = take_command_counts(&server);
         assert!(is_bounded(&commands, 1000), "page {pages}: {commands:?}");
         assert_eq!(commands.get("scan"), Some(&1), "page {pages}");
@@ -96,8 +96,8 @@ async fn assert_listing_does_not_block(adapter: Adapter, locks: usize) {
                 .into_iter()
                 .map(|held| (held.resource, held.token)),
         );
-        from = page.next;
-        if from.is_none() {
+        cursor = page.next;
+        if cursor.is_none() {
             break;
         }
     }
@@ -207,10 +207,10 @@ async fn assert_listing_memory_is_bounded(locks: usize) {
         assert!(node.pages.load(SeqCst) <= 3, "{:?}", node.pages);
     }
     let mut listed = 10;
-    while let Some(found) = list.next().await {
-        let found = found.unwrap();
-        let expected = found.resource().as_str().replace("job:", "t");
-        assert_eq!(found.token().unwrap().as_bytes(), expected.as_bytes());
+    while let Some(entry) = list.next().await {
+        let entry = entry.unwrap();
+        let expected = entry.resource().as_str().replace("job:", "t");
+        assert_eq!(entry.token().unwrap().as_bytes(), expected.as_bytes());
         listed += 1;
     }
     // Some locks may be listed twice.

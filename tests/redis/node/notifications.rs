@@ -1,4 +1,6 @@
 //! Verifies pub/sub release notifications against a real Redis server.
+//!
+//! A subscriber flag is an expiring key that tells a releasing client that someone is subscribed.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -22,8 +24,8 @@ use crate::support::{
 };
 
 each_adapter!(resp3 failed_release_sends_no_notification);
-/// Covers two failures: a key of the wrong type, and a user who may read and publish but not
-/// delete.
+/// A failed release notifies no one, whether the key has the wrong type or the user isn't allowed
+/// to delete it.
 async fn failed_release_sends_no_notification(adapter: Adapter) {
     let server = Server::start().unwrap();
     let holder = node_with_acl(adapter, &server, &["+@all", "allchannels"]);

@@ -17,6 +17,7 @@ use redlocks_tests::{
 
 use crate::support::{HOUR, assert_eventually, exists, has_ttl, resource, token, ttl};
 
+/// The key that stores the server's epoch: its run ID and the time its quarantine started.
 const EPOCH: &str = "redlocks:epoch";
 
 /// Returns a node whose quarantine outlasts the test.
@@ -142,7 +143,7 @@ async fn server_votes_after_quarantine_elapses(adapter: Adapter) {
     let tolerance = Duration::from_millis(5);
     assert!(
         elapsed + tolerance >= remaining && elapsed >= Duration::from_millis(900),
-        "{elapsed:?} {remaining:?}"
+        "the quarantine ended too early: after {elapsed:?} of {remaining:?}"
     );
     assert_eventually(TEST_TIMEOUT, async || other.check().await.is_ok()).await;
 }
@@ -170,6 +171,7 @@ async fn restart_flush_or_server_replacement_starts_quarantine(adapter: Adapter)
 
     let node = after_quarantine(adapter, &server);
     let epoch: String = server.cmd(&["GET", EPOCH]).unwrap();
+    // Change the run ID, as if the epoch had been replicated from another server.
     let other_epoch = format!(
         "{}{}",
         if epoch.starts_with('0') { "1" } else { "0" },
@@ -203,6 +205,7 @@ async fn backward_clock_jump_restarts_quarantine(adapter: Adapter) {
     let node = after_quarantine(adapter, &server);
     let epoch: String = server.cmd(&["GET", EPOCH]).unwrap();
     let (id, since) = epoch.split_once(' ').unwrap();
+    // Move the epoch into the future, as if the clock had jumped backward.
     let later = since.parse::<u64>().unwrap() + 48 * 3_600_000_000;
     server
         .cmd::<()>(&["SET", EPOCH, &format!("{id} {later}")])
@@ -234,7 +237,7 @@ async fn extend_and_release_work_during_quarantine(adapter: Adapter) {
     assert_eq!(
         error.delivery(),
         Delivery::Unknown,
-        "the key already holds our token"
+        "delivery should be unknown when the key already holds our token"
     );
     server
         .cmd::<()>(&["SET", "r", "mine", "PX", "600000"])

@@ -269,6 +269,7 @@ async fn release_succeeds_when_acl_denies_signals() {
         )
         .start()
         .unwrap();
+    // The first three users are denied the signal key, `RPUSH` and `PEXPIRE`, respectively.
     for user in ["signal", "push", "end", "enough"] {
         let node = open(&server.url_for(user).unwrap()).signal_ttl(ttl(HOUR));
         acquire(&node, "mine").await;
@@ -340,8 +341,8 @@ async fn mutual_exclusion_holds_under_contention() {
             }
         })
     });
-    for done in futures::future::join_all(work).await {
-        done.unwrap();
+    for outcome in futures::future::join_all(work).await {
+        outcome.unwrap();
     }
     assert!(!exists(&server, "lock:r"));
 }

@@ -21,8 +21,8 @@ fn url_cannot_disable_certificate_verification() {
     }
 }
 
-/// The root certificates are set through an environment variable, so the node runs in a child
-/// process.
+/// A node opened from a TLS URL trusts the system's root certificates. The test sets them through
+/// an environment variable, so the node runs in a child process.
 #[tokio::test]
 async fn tls_url_uses_system_root_certificates() {
     const URL: &str = "REDLOCKS_TEST_TLS_URL";

@@ -135,7 +135,8 @@ async fn brief_master_pause_preserves_connection_and_command_order(adapter: Adap
 }
 
 each_adapter!(master_discovery_tolerates_unresponsive_and_dead_sentinels);
-/// `SentinelConnector`'s unit tests check the lookup's duration in virtual time.
+/// The node finds the master even when some sentinels are paused or dead. `SentinelConnector`'s
+/// unit tests check the lookup's duration in virtual time.
 async fn master_discovery_tolerates_unresponsive_and_dead_sentinels(adapter: Adapter) {
     let mut deployment = Sentinel::start(0, 5).unwrap();
     deployment.sentinels()[0].suspend();
@@ -183,7 +184,7 @@ async fn waiters_open_no_extra_sentinel_connections(adapter: Adapter) {
         tokio::time::sleep(Duration::from_millis(700)).await;
     }
     let opened = opened() - before;
-    assert!(opened <= 2, "{opened} connections");
+    assert!(opened <= 2, "expected at most 2 connections, got {opened}");
 }
 
 each_adapter!(node_reconnects_on_new_runtime);
@@ -344,8 +345,9 @@ each_adapter!(
     #[ignore = "slow"]
     quarantine_after_failover_waits_for_lost_locks_to_expire
 );
-/// The promoted replica is missing two locks. Without a quarantine, another client acquires the
-/// first lock immediately. With a quarantine, the second lock is only granted after its TTL.
+/// A quarantine protects locks that were lost in a failover. The promoted replica is missing two
+/// locks. Without a quarantine, another client acquires the first lock immediately. With a
+/// quarantine, the second lock is only granted after its TTL.
 async fn quarantine_after_failover_waits_for_lost_locks_to_expire(adapter: Adapter) {
     let deployment = spawn_blocking(|| Sentinel::start(1, 3).unwrap())
         .await

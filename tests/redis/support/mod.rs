@@ -175,9 +175,9 @@ pub(crate) fn create_locks(server: &Server, prefix: &str, locks: usize) {
 /// Returns the token of every lock under `prefix`, keyed by resource name.
 pub(crate) async fn list_locks(node: &dyn LockNode, prefix: &str) -> BTreeMap<String, Vec<u8>> {
     let mut found = BTreeMap::new();
-    let mut from = None;
+    let mut cursor = None;
     loop {
-        let page = node.list(prefix, from.as_ref()).await.unwrap();
+        let page = node.list(prefix, cursor.as_ref()).await.unwrap();
         for held in page.locks {
             assert!(
                 held.remaining.unwrap() <= Duration::from_millis(HOUR),
@@ -188,8 +188,8 @@ pub(crate) async fn list_locks(node: &dyn LockNode, prefix: &str) -> BTreeMap<St
                 held.token.unwrap().as_bytes().to_vec(),
             );
         }
-        from = page.next;
-        if from.is_none() {
+        cursor = page.next;
+        if cursor.is_none() {
             return found;
         }
     }

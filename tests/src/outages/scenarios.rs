@@ -34,7 +34,7 @@ pub(super) async fn run(
         Outage::Killed => killed(harness, node).await,
         Outage::Hung => hung(harness, node).await,
         Outage::Refused => refused(harness, node).await,
-        Outage::CutMidReply => cut_mid_reply(harness, node).await,
+        Outage::DisconnectMidReply => cut_mid_reply(harness, node).await,
         Outage::LostReplies => lost_replies(harness, node).await,
         Outage::LostRequests => lost_requests(harness, node).await,
         Outage::LateRequest => late_request(harness, node).await,

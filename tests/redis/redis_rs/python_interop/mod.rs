@@ -140,7 +140,7 @@ async fn rust_release_wakes_python_waiter() {
         assert_eq!(
             remaining_ttl(&node).await,
             None,
-            "without `expire`, the lock has no expiry"
+            "expected no expiry on a lock created without `expire`"
         );
         assert_eq!(server.keys().unwrap(), ["lock:r"]);
         assert_eq!(python.evaluate("lock.release()").await, "None");
@@ -354,8 +354,8 @@ async fn concurrent_increments_in_rust_and_python_are_not_lost() {
             }
         })
     });
-    for done in futures::future::join_all(work).await {
-        done.unwrap();
+    for outcome in futures::future::join_all(work).await {
+        outcome.unwrap();
     }
     for program in &mut programs {
         assert_eq!(program.result().await, "'done'");
@@ -376,9 +376,9 @@ async fn lock_alternates_between_rust_and_python() {
         wait_until_blocked(&server, 1).await;
         guard.release().await;
         assert_eq!(python.result().await, "True");
-        let waits = redlock.lock("r");
+        let waiter_lock = redlock.lock("r");
         let attempts = server.calls("set").unwrap();
-        let waiting = tokio::spawn(async move { waits.clone().timeout(TEST_TIMEOUT).await });
+        let waiting = tokio::spawn(async move { waiter_lock.clone().timeout(TEST_TIMEOUT).await });
         assert_eventually(TEST_TIMEOUT, async || {
             server.calls("set").unwrap() > attempts
         })
