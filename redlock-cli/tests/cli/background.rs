@@ -29,17 +29,22 @@ const FILTER: &str = r#"
     read end <&3
     cat"#;
 
-/// The grace period outlasts every test timeout, while the rest of the TTL is short enough that
-/// renewals start early.
+/// The 300-second grace period ([`GRACE`]) outlasts every test timeout, so no test can pass by
+/// waiting it out. The TTL is only six seconds longer, so the renewal that [`start`] waits for
+/// comes early.
 const TTL: Duration = Duration::from_secs(306);
 const GRACE: &str = "--grace=300s";
 
+/// The script exits while its log filter is still running. The lock is released once the filter
+/// finishes, and the next host reruns the job only if the script failed.
 #[test]
 fn lock_is_held_until_log_filter_finishes() {
     for (code, next_output) in [(0, ""), (3, "ran\n")] {
         let cli = TestCli::start();
         let (mut running, input, _) = start(&cli, SCRIPT, code);
+        // SIGWINCH (terminal resize) isn't a terminating signal, so it must not end the wait.
         running.signal(Signal::WINCH);
+        // Exit code 75 means that another client holds the lock.
         assert_eq!(cli.run(&["run", "a", "--", "true"]).code, Some(75));
         drop(input);
         assert_eq!(running.next_line(), "last line");
@@ -49,6 +54,7 @@ fn lock_is_held_until_log_filter_finishes() {
     }
 }
 
+/// The script handles a SIGHUP before it exits. `redlock` still waits for the filter.
 #[test]
 fn log_filter_finishes_despite_earlier_sighup() {
     let cli = TestCli::start();
@@ -59,8 +65,10 @@ fn log_filter_finishes_despite_earlier_sighup() {
     assert_eq!(running.wait().0, Some(0));
 }
 
+/// The command exits successfully on SIGTERM. `redlock` reports that it "counts as done" only with
+/// `--once-per`.
 #[test]
-fn only_scheduled_job_is_reported_done_after_signal() {
+fn sigterm_prints_done_message_only_with_once_per_flag() {
     let cli = TestCli::start();
     let script = "trap 'exit 0' TERM; echo ready; while :; do sleep 0.01; done";
     for (option, is_job) in [("--wait=1m", false), ("--once-per=1h", true)] {
@@ -91,6 +99,7 @@ fn children_are_reaped_while_waiting_for_lock() {
     let child = Path::new("/proc").join(running.next_line());
     block_until("the child is reaped", || !child.exists());
     running.signal(Signal::TERM);
+    // The exit code is 128 plus the signal number, which is 15 for SIGTERM.
     assert_eq!(running.wait().0, Some(128 + 15));
 }
 
@@ -111,6 +120,8 @@ fn sigterm_skips_background_wait_even_if_sighup_follows() {
     assert!(stderr.contains("stopping processes"), "{stderr}");
 }
 
+/// SIGINT arrives after the script has succeeded. The filter is stopped, and the next host skips
+/// the job.
 #[test]
 fn sigint_interrupts_background_wait_and_job_counts_as_done() {
     let cli = TestCli::start();
@@ -123,6 +134,8 @@ fn sigint_interrupts_background_wait_and_job_counts_as_done() {
     assert_eq!(run_on_next_host(&cli), "");
 }
 
+/// Another client overwrites the lock after the script has succeeded. `redlock` stops the filter
+/// and reports the loss.
 #[test]
 #[ignore = "slow"]
 fn lock_loss_interrupts_background_wait_and_job_counts_as_done() {
@@ -133,10 +146,13 @@ fn lock_loss_interrupts_background_wait_and_job_counts_as_done() {
     }
     assert_eq!(running.next_line(), "stopped");
     let (code, stderr) = running.wait();
+    // Exit code 76 means that the lock was lost.
     assert_eq!(code, Some(76), "{stderr}");
     assert!(stderr.contains("counts as done"), "{stderr}");
 }
 
+/// SIGKILL gives `redlock` no chance to clean up. The filter must exit anyway, even though its
+/// input is still open.
 #[test]
 fn log_filter_exits_if_redlock_is_killed_while_waiting() {
     let cli = TestCli::start();
@@ -180,7 +196,8 @@ fn start(cli: &TestCli, script: &str, code: i32) -> (RunningCommand, PipeWriter,
     command.args(["--", "bash", "-c", script, &code.to_string()]);
     let mut running = RunningCommand::start(command.env("FILTER", FILTER).stdin(reader));
     let filter = Pid::from_raw(running.next_line().parse().unwrap()).unwrap();
-    // A renewal proves that `redlock` has been scheduled since the script exited.
+    // The filter has printed its PID, so the script has exited, but `redlock` may not have noticed
+    // yet. A renewal proves that `redlock` has had a chance to run since then.
     cli.wait_for_renewal("a", TTL);
     (running, input, filter)
 }

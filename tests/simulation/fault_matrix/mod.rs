@@ -61,8 +61,9 @@ fn rolling_process_restart() {
     assert_tolerates(Event::Replacement);
 }
 
-/// Asserts that every usage tolerates the event. The seed selects which request of a fault-free run
-/// triggers it.
+/// Asserts that every usage tolerates `event`. A fault-free run first counts the requests that the
+/// usage sends. Each seed then picks one of those requests as the point at which to inject the
+/// event.
 fn assert_tolerates(event: Event) {
     assert_all_usages_pass(|usage| {
         let baseline = scripted(|recorder| trial::run(recorder, usage, None));
@@ -80,8 +81,9 @@ fn assert_tolerates(event: Event) {
     });
 }
 
-/// Returns a stride that spreads the default five seed pairs evenly over the requests and, given
-/// enough seeds, visits every request.
+/// Returns how many requests the injection point advances from one pair of seeds (even and odd) to
+/// the next. The stride is about a fifth of `requests`, so the default five pairs span the run.
+/// It's also coprime with `requests`, so enough seeds reach every request.
 fn stride(requests: u64) -> u64 {
     let reaches_all =
         |stride: &u64| (1..requests).all(|steps| !(steps * stride).is_multiple_of(requests));

@@ -1,5 +1,6 @@
-//! Verifies in the simulator that the gate, where semaphore and reader-writer lock waiters queue,
-//! doesn't leave permits idle.
+//! Verifies in the simulator how semaphore and reader-writer lock waiters queue at the gate, the
+//! lock that a process holds while it waits for permits. Covers ordering, throughput, abandoned
+//! waits, network faults, retries and error messages, as well as marking a job done twice.
 
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ const WRITE: Call = |redlock| {
     async move { Ok(vec![lock.write().await?]) }.boxed()
 };
 
+/// A waiter freezes while holding the gate. The gate has its own short TTL, so the next waiter gets
+/// through quickly despite the client's long TTL and safety margins.
 #[test]
 fn crashed_waiter_delays_others_by_at_most_two_seconds() {
     for (holder, waiter) in [(EIGHT, ONE), (READ, WRITE), (WRITE, READ)] {
@@ -49,6 +52,8 @@ fn crashed_waiter_delays_others_by_at_most_two_seconds() {
     }
 }
 
+/// One process keeps making overlapping requests that can only time out. Another process, whose
+/// request can be met, waits little more than one timeout.
 #[test]
 fn successive_timeouts_do_not_monopolize_gate() {
     for (small, large) in [(READ, WRITE), (ONE, EIGHT)] {
@@ -75,8 +80,10 @@ fn successive_timeouts_do_not_monopolize_gate() {
     }
 }
 
+/// Two callers in one process queue ahead of a second process. When the first caller is dropped,
+/// the one behind it keeps its place.
 #[test]
-fn caller_behind_cancelled_waiter_precedes_later_process() {
+fn waiter_keeps_its_place_when_the_one_ahead_is_cancelled() {
     for (small, large) in [(READ, WRITE), (ONE, EIGHT)] {
         let fleet = Fleet::new(3, MS);
         let _held = fleet.sim.block_on(small(&fleet.process())).unwrap();
@@ -93,6 +100,7 @@ fn caller_behind_cancelled_waiter_precedes_later_process() {
     }
 }
 
+/// 128 tasks in four processes compete for 64 permits, holding each for 100 ms.
 #[test]
 #[ignore = "slow"]
 fn four_clients_keep_64_permits_in_use() {
@@ -117,6 +125,8 @@ fn four_clients_keep_64_permits_in_use() {
     fleet.sim.advance(3 * SECOND);
     let waits = waits.take();
     let max_wait = *waits.iter().max().unwrap();
+    // 64 permits held for 100 ms each allow 640 acquisitions per second. Require an average of 600
+    // over the three seconds.
     assert!(
         waits.len() >= 3 * 600 && max_wait < 500 * MS,
         "{} permits acquired, longest wait {max_wait:?}",
@@ -124,6 +134,8 @@ fn four_clients_keep_64_permits_in_use() {
     );
 }
 
+/// 1,000 tasks in one process take turns with 64 permits. Each permit must carry the owner label
+/// that its task asked for.
 #[test]
 fn many_tasks_share_permits_promptly() {
     for has_labels in [false, true] {
@@ -149,6 +161,7 @@ fn many_tasks_share_permits_promptly() {
     }
 }
 
+/// Two tasks ask for the only free permit in quick succession. The first to ask gets it first.
 #[test]
 fn last_free_permit_is_granted_in_fifo_order() {
     let scenario = scripted(|recorder| {
@@ -162,7 +175,8 @@ fn last_free_permit_is_granted_in_fifo_order() {
         let redlock = fleet.process();
         let order = Log::default();
         for task in 0..2 {
-            // Odd seeds use different labels, so the tasks can't use each other's guards.
+            // On even seeds, both tasks have the owner label "0", so a permit acquired for one can
+            // go to the other. On odd seeds, the labels differ, which rules that out.
             let label = (task * (seed % 2)).to_string();
             let semaphore = redlock
                 .semaphore("s", 2)
@@ -180,6 +194,8 @@ fn last_free_permit_is_granted_in_fifo_order() {
     scenario.run(200);
 }
 
+/// Processes pile up at the gate while all permits are held. After the release, the queue must
+/// drain even though requests keep arriving.
 #[test]
 #[ignore = "slow"]
 fn gate_convoy_clears_when_most_permits_are_free() {
@@ -207,11 +223,13 @@ fn gate_convoy_clears_when_most_permits_are_free() {
         }
         drop(all);
         fleet.sim.advance(10 * SECOND);
+        // Discard the waits recorded while the queue was draining.
         waits.take();
         fleet.sim.advance(5 * SECOND);
         let mut waits = waits.take();
         waits.sort();
         let median = waits[waits.len() / 2];
+        // `latency` is one-way, so the bound is four and a half round trips.
         assert!(
             median < latency * 9,
             "median wait of {median:?} at {latency:?} latency"
@@ -219,6 +237,8 @@ fn gate_convoy_clears_when_most_permits_are_free() {
     }
 }
 
+/// A waiter stops being polled, and a later caller takes the permits. When polled again, the waiter
+/// must wait for valid permits.
 #[test]
 fn unpolled_future_does_not_return_expired_permits() {
     let fleet = Fleet::new(3, MS);
@@ -234,6 +254,8 @@ fn unpolled_future_does_not_return_expired_permits() {
     assert!(guards.iter().all(Guard::is_valid));
 }
 
+/// A waiter is cut off from every node ten times, for two seconds each. `poll_for` panics if it
+/// gives up.
 #[test]
 fn waiter_survives_repeated_short_partitions() {
     let fleet = Fleet::new(3, MS);
@@ -241,6 +263,7 @@ fn waiter_survives_repeated_short_partitions() {
     let links = fleet.cluster.links();
     let mut waiter = ONE(&fleet.builder_on(links.clone()).build().unwrap());
     for _ in 0..10 {
+        // An uneven interval shifts each partition relative to the waiter's periodic requests.
         fleet.poll_for(5137 * MS, &mut waiter);
         links.iter().for_each(SimLink::partition);
         fleet.poll_for(2 * SECOND, &mut waiter);
@@ -248,6 +271,7 @@ fn waiter_survives_repeated_short_partitions() {
     }
 }
 
+/// With every node down, one caller's rapid retries must not use up another caller's attempts.
 #[test]
 fn each_caller_follows_its_own_retry_policy() {
     let fleet = Fleet::new(3, MS);
@@ -281,6 +305,8 @@ fn short_gate_ttl_tolerates_high_latency() {
     fleet.sim.block_on(WRITE(&redlock)).unwrap();
 }
 
+/// Timeout, outage and lost-lock errors name the caller's resource rather than an internal key,
+/// which would contain `#`.
 #[test]
 fn errors_use_caller_supplied_resource_name() {
     for (call, name) in [(EIGHT, "s"), (WRITE, "r")] {
