@@ -9,6 +9,7 @@ mod fenced_storage;
 mod in_memory;
 mod job_runner;
 mod lock;
+mod nesting;
 mod open;
 mod owned_futures;
 mod recipes;

@@ -227,3 +227,18 @@ async fn expiry_during_release_is_not_a_loss() {
     assert_eq!(release.outcome(), redlocks::ReleaseOutcome::Expired);
     release.check().unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn while_held_drops_its_body_as_soon_as_it_reports_a_loss() {
+    let redlock = Nodes::new(1).redlock();
+    let guard = redlock.lock("r").await.unwrap();
+    let (alive, dropped) = tokio::sync::oneshot::channel::<()>();
+    let mut call = pin!(guard.while_held(async {
+        std::future::pending::<()>().await;
+        drop(alive);
+    }));
+    assert!(futures::poll!(&mut call).is_pending());
+    let _reset = redlock.reset("r").await.unwrap();
+    (&mut call).await.unwrap_err();
+    assert!(dropped.now_or_never().is_some(), "the body is still alive");
+}
