@@ -120,6 +120,7 @@ impl StoredTicket {
     /// otherwise reserve the lock for a stale ticket when it recovers.
     async fn remove(self: Arc<Self>, index: usize) {
         let nodes = &self.nodes;
+        let _pending = nodes.track_cleanup();
         let now = nodes.now();
         let mut retry = ReleaseRetry::new(
             now,

@@ -343,6 +343,53 @@ async fn pending_calls_to_unresponsive_node_are_bounded() {
     assert_eq!(nodes.count_keys(), 0);
 }
 
+/// Releases that are only waiting for `min_hold` don't count toward the limit on pending cleanups.
+#[tokio::test(start_paused = true)]
+async fn deferred_releases_do_not_cut_other_cleanups_short() {
+    let nodes = Nodes::new(1);
+    let redlock = nodes.builder().ttl(600 * SECOND).build().unwrap();
+    for index in 0..10_500 {
+        let throttle = redlock.lock(format!("r{index}")).min_hold(600 * SECOND);
+        drop(throttle.await.unwrap());
+    }
+    let guard = redlock.lock("dropped").await.unwrap();
+    nodes.script(0, RequestKind::Acquire, Fault::DelayReply(10 * MS));
+    assert!(redlock.lock("cancelled").acquire().now_or_never().is_none());
+    drop(guard);
+
+    let is_stored = || ["dropped", "cancelled"].map(|name| nodes.tokens(name)[0].is_some());
+    nodes.0[0].set_rule(|_, _| Fault::DropRequest);
+    sleep(10 * SECOND).await;
+    assert_eq!(is_stored(), [true, true]);
+    nodes.0[0].heal();
+    sleep(10 * SECOND).await;
+    assert_eq!(is_stored(), [false, false]);
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "slow"]
+async fn cleanups_only_give_up_while_too_many_are_pending() {
+    let nodes = Nodes::new(1);
+    let redlock = nodes.builder().ttl(600 * SECOND).build().unwrap();
+    let release_during_outage = async |numbers: std::ops::Range<u32>| {
+        let mut guards = Vec::new();
+        for number in numbers {
+            guards.push(redlock.lock(format!("r{number}")).await.unwrap());
+        }
+        nodes.0[0].set_rule(|_, _| Fault::DropRequest);
+        drop(guards);
+        sleep(10 * SECOND).await;
+        nodes.0[0].heal();
+        assert!(redlock.flush(60 * SECOND).await);
+    };
+    release_during_outage(0..10_500).await;
+    let abandoned = nodes.count_keys();
+    assert!(abandoned >= 500, "only {abandoned} cleanups gave up");
+
+    release_during_outage(20_000..20_100).await;
+    assert_eq!(nodes.count_keys(), abandoned);
+}
+
 #[tokio::test(start_paused = true)]
 async fn bulk_drop_releases_every_lock() {
     assert_bulk_drop_releases_all(2_000).await;
