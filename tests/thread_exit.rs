@@ -45,7 +45,7 @@ fn blocking_calls_in_thread_local_destructor_succeed_or_return_an_error() {
     let both: Vec<_> = receiver.try_iter().collect();
     let refused = both.iter().filter(|results| {
         results.iter().all(
-            |results| matches!(results, Err(Error::CannotBlock(why)) if why.contains("exiting")),
+            |results| matches!(results, Err(Error::CannotBlock { message, .. }) if message.contains("exiting")),
         )
     });
     assert_eq!(refused.count(), 1, "{both:?}");

@@ -165,7 +165,7 @@ impl From<Error> for Outcome {
             error => error,
         };
         let (exit_code, name) = match cause {
-            Error::Contended(_) => (ExitCode::NOT_HELD, "not_acquired"),
+            Error::AttemptRefused(_) => (ExitCode::NOT_HELD, "not_acquired"),
             Error::Lost { .. } => (ExitCode::NOT_HELD, "not_held"),
             Error::Unavailable(_) | Error::TooSlow(_) | Error::Undecided(_) => {
                 (ExitCode::NO_QUORUM, "no_quorum")

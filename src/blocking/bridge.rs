@@ -32,7 +32,7 @@ impl Bridge {
         let thread = RuntimeThread::default();
         let redlock = builder.default_runtime(thread.clone()).build()?;
         let runtime = thread.handle().map_err(|error| {
-            Error::CannotBlock(format!("failed to start the background thread: {error}"))
+            Error::cannot_block(format!("failed to start the background thread: {error}"))
         })?;
         Ok(Self {
             redlock,
@@ -44,7 +44,7 @@ impl Bridge {
     /// Polls `future` on the current thread until it is ready. The background thread drives its
     /// connections and timers.
     pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> Result<T, Error> {
-        let cannot_block = |context| Error::CannotBlock(format!("cannot block {context}"));
+        let cannot_block = |context| Error::cannot_block(format!("cannot block {context}"));
         if self.is_forked() {
             // Dropping `future` could release locks that belong to the parent process.
             mem::forget(future);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     fn is_fork_error(error: &Error) -> bool {
-        matches!(error, Error::CannotBlock(reason) if reason.contains("forked process"))
+        matches!(error, Error::CannotBlock { message, .. } if message.contains("forked process"))
     }
 
     fn count_keys(nodes: &[MemoryNode]) -> usize {

@@ -179,7 +179,7 @@ async fn contention_errors_leak_no_token() {
     let Err(Error::TimedOut { last, .. }) = result else {
         panic!("{result:?}");
     };
-    assert!(matches!(*last, Error::Contended(_)), "{last}");
+    assert!(matches!(*last, Error::AttemptRefused(_)), "{last}");
     setup.transcript.error(&last);
     setup.transcript.assert_no_secrets(&["could not acquire"]);
 }

@@ -62,7 +62,7 @@ async fn sql_and_config_errors_are_not_reported_as_lock_loss() {
         .unwrap();
     let result = locks.fence(&mut transaction, &guard.lease()).await;
     assert!(
-        matches!(&result, Err(Error::Transaction(cause)) if cause.is::<sqlx::Error>()),
+        matches!(&result, Err(Error::Transaction { cause, .. }) if cause.is::<sqlx::Error>()),
         "{result:?}"
     );
 }

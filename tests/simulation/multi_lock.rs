@@ -169,7 +169,7 @@ impl Task {
             Ok(None) => self.recorder.saw("held by another"),
             Err(error) => {
                 self.recorder.saw(match error {
-                    Error::Contended(_) => "contended",
+                    Error::AttemptRefused(_) => "contended",
                     Error::TimedOut { .. } => "timed out",
                     Error::Unavailable(_) => "unavailable",
                     Error::TooSlow(_) => "too slow",

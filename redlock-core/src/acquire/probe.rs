@@ -70,6 +70,6 @@ impl Probe {
             KeyState::Held { token, .. } if holder.is_some() => Some(nodes.holder(token)),
             _ => None,
         });
-        Err(Error::Contended(Box::new(report)))
+        Err(Error::AttemptRefused(Box::new(report)))
     }
 }

@@ -65,9 +65,9 @@ impl WaitReason {
         match self {
             Self::Unknown if nodes.has_queued_requests() => Error::Overloaded,
             Self::Unknown => Error::Unavailable(report(Responses::new(nodes.quorum))),
-            Self::Contended => Error::Contended(report(Responses::not_asked(nodes.quorum))),
+            Self::Contended => Error::AttemptRefused(report(Responses::not_asked(nodes.quorum))),
             Self::Failed(mut error) => {
-                if let Error::Contended(report) = &mut *error
+                if let Error::AttemptRefused(report) = &mut *error
                     && let Some(holder) = &mut report.holder
                 {
                     holder.update_held_for(nodes.runtime.wall_clock());
@@ -103,7 +103,7 @@ impl ProcessState {
     /// Clears the holder seen by the last attempt, now that it has released the lock.
     pub(super) fn clear_holder(&self) {
         if let WaitReason::Failed(error) = &mut *locked(&self.reason)
-            && let Error::Contended(report) = &mut **error
+            && let Error::AttemptRefused(report) = &mut **error
         {
             report.holder = None;
         }

@@ -144,8 +144,6 @@ pub enum LossReason {
     QuorumLost,
     /// The lock reached its [maximum hold time](crate::Lock::max_hold).
     #[display("it reached its maximum hold time")]
-    // Serialized leases keep this name so that other versions can parse them.
-    #[cfg_attr(feature = "serde", serde(rename = "held_too_long"))]
     MaxHoldExceeded,
     /// The leader did not report [progress](crate::Election::progress_timeout) in time.
     #[display("its holder reported no progress")]
@@ -338,7 +336,7 @@ mod tests {
             for (reason, text) in [
                 (LossReason::Expired, "expired"),
                 (LossReason::QuorumLost, "quorum_lost"),
-                (LossReason::MaxHoldExceeded, "held_too_long"),
+                (LossReason::MaxHoldExceeded, "max_hold_exceeded"),
             ] {
                 let json = to_json(&lease(b"t").into_lost(reason));
                 assert!(json.contains(&format!(r#""lost":"{text}""#)), "{json}");

@@ -201,7 +201,7 @@ fn lock_or_cache_error_skips_computation() {
         .unwrap()
         .block_on(async { request().run(compute).unwrap_err() });
     assert!(
-        matches!(error, ComputeError::Lock(Error::CannotBlock(_))),
+        matches!(error, ComputeError::Lock(Error::CannotBlock { .. })),
         "{error:?}"
     );
     assert_eq!(

@@ -39,7 +39,7 @@ fn acquire_respects_timeout() {
         panic!("{error}")
     };
     assert_eq!(*timeout, 50 * MS);
-    assert!(matches!(**last, Error::Contended(_)), "{error}");
+    assert!(matches!(**last, Error::AttemptRefused(_)), "{error}");
     assert_eq!(error.report().unwrap().nodes().len(), 3);
     thread::spawn(move || {
         thread::sleep(50 * MS);

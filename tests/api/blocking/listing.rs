@@ -195,7 +195,7 @@ fn listing_fails_inside_async_runtime() {
     let pages = setup.pages();
     on_tokio(|| {
         let assert_cannot_block =
-            |error: Error| assert!(matches!(error, Error::CannotBlock(_)), "{error}");
+            |error: Error| assert!(matches!(error, Error::CannotBlock { .. }), "{error}");
         assert_cannot_block(redlock.inspect("r").unwrap_err());
         assert_cannot_block(redlock.is_locked("r").unwrap_err());
         assert_cannot_block(redlock.reset("r").unwrap_err());
@@ -208,7 +208,7 @@ fn listing_fails_inside_async_runtime() {
         };
         assert!(matches!(
             error,
-            ListingError::CannotBlock(Error::CannotBlock(_))
+            ListingError::CannotBlock(Error::CannotBlock { .. })
         ));
         assert_eq!(
             error.to_string(),

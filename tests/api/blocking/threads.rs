@@ -140,7 +140,7 @@ fn blocking_calls_fail_inside_async_runtime() {
     let redlock = blocking(&nodes);
     let lock = redlock.lock_options("r");
     let assert_cannot_block = |error: Error| {
-        assert!(matches!(error, Error::CannotBlock(_)), "{error}");
+        assert!(matches!(error, Error::CannotBlock { .. }), "{error}");
         assert!(error.to_string().ends_with("use the async API instead"));
     };
     let mut guards: Vec<_> = (0..4)

@@ -300,7 +300,7 @@ impl Task {
             Ok(guards) if guards.is_empty() => self.recorder.saw("none free"),
             Ok(guards) => self.hold(guards, is_exclusive).await,
             Err(error) => self.recorder.saw(match error {
-                Error::Contended(_) => "contended",
+                Error::AttemptRefused(_) => "contended",
                 Error::TimedOut { .. } => "timed out",
                 Error::Unavailable(_) => "unavailable",
                 Error::TooSlow(_) => "too slow",

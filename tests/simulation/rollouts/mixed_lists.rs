@@ -21,7 +21,7 @@ fn try_acquire_with_longer_list_errors_on_held_lock() {
         let _guard = old.lock("r").await.unwrap();
         let start = nodes.sim.now();
         let error = new.lock("r").try_acquire().await.unwrap_err();
-        assert!(matches!(error, Error::Contended(_)), "{error}");
+        assert!(matches!(error, Error::AttemptRefused(_)), "{error}");
         assert!(error.is_contended());
         let elapsed = nodes.sim.now().duration_since(start);
         assert!((SECOND..6 * SECOND).contains(&elapsed), "{elapsed:?}");

@@ -99,7 +99,7 @@ impl RwLock {
             let mut result = this.wait_to_read(&acquisition).await;
             // Mention the reader limit in the error, since the caller may not expect one.
             if let Err(Error::TimedOut { last, .. }) = &mut result
-                && let Error::Contended(report) = &mut **last
+                && let Error::AttemptRefused(report) = &mut **last
             {
                 report.action = Action::Read;
             }

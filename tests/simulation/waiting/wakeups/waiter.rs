@@ -169,7 +169,7 @@ impl Waiter {
         self.saw(match &result {
             Ok(_) => "acquired",
             Err(Error::TimedOut { .. }) => "timed out",
-            Err(Error::Contended(_)) => "contended",
+            Err(Error::AttemptRefused(_)) => "contended",
             Err(Error::Unavailable(_)) => "unavailable",
             Err(Error::TooSlow(_)) => "too slow",
             Err(other) => panic!("unexpected error with valid settings: {other}"),
