@@ -24,7 +24,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let redlock = Redlock::builder().node(node).build()?;
     redlock
         .lock("newsletter")
-        .run(async |_lease| println!("sending the newsletter"))
+        .run(async |_| println!("sending the newsletter"))
         .await?;
     Ok(())
 }

@@ -12,10 +12,7 @@ async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
     // If the lock is lost, `run` cancels the job the next time it yields to the runtime.
-    redlock
-        .lock("import")
-        .run(async |_lease| import().await)
-        .await?;
+    redlock.lock("import").run(async |_| import().await).await?;
     println!("imported everything");
     Ok(())
 }

@@ -56,7 +56,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         worker.await??;
     }
     // The work is skipped, because the lock is held. The metrics count this as a failure.
-    let work = async |_lease| println!("writing a second report");
+    let work = async |_| println!("writing a second report");
     redlock.lock("report:daily").try_run(work).await?;
     print!("{}", prometheus.render());
     report.release().await;

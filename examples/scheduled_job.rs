@@ -16,10 +16,7 @@ async fn main() -> Result<(), redlocks::Error> {
         .as_secs()
         / 3600;
     let report = redlock.once("hourly-report", hour, Duration::from_secs(3600));
-    match report
-        .run(async |_lease| println!("sending the report"))
-        .await?
-    {
+    match report.run(async |_| println!("sending the report")).await? {
         Some(()) => println!("done"),
         None => println!("another host has sent the report"),
     }

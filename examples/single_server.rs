@@ -13,6 +13,6 @@ async fn main() -> Result<(), redlocks::Error> {
 
     redlock
         .lock("newsletter")
-        .run(async |_lease| println!("sending the newsletter"))
+        .run(async |_| println!("sending the newsletter"))
         .await
 }

@@ -6,7 +6,7 @@
 async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
-    let work = async |_lease| println!("cleaning up");
+    let work = async |_| println!("cleaning up");
     match redlock.lock("cleanup").try_run(work).await? {
         Some(()) => println!("done"),
         None => println!("another process is cleaning up"),

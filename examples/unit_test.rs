@@ -6,7 +6,7 @@ use redlocks::{Error, Redlock};
 
 /// Returns `true` if the cleanup ran, or `false` if it was skipped.
 async fn clean_up(redlock: &Redlock) -> Result<bool, Error> {
-    let work = async |_lease| println!("cleaning up");
+    let work = async |_| println!("cleaning up");
     Ok(redlock.lock("cleanup").try_run(work).await? == Some(()))
 }
 

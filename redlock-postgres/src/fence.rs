@@ -5,9 +5,9 @@ use redlock_core::{Error, Lease};
 /// An extension trait for [`Redlock`](redlock_core::Redlock) that protects an SQLx transaction with
 /// a lock stored in the same database.
 pub trait FenceTransaction<Transaction> {
-    /// Verifies that a [`Lease`] or [`Term`](redlock_core::Term) still holds all of its resources.
-    /// Once this succeeds, no other client can acquire the lock until the transaction commits or
-    /// rolls back, even if the TTL elapses.
+    /// Verifies that a [`LockHandle`](redlock_core::LockHandle), [`Term`](redlock_core::Term) or
+    /// [`Lease`] still holds all of its resources. Once this succeeds, no other client can acquire
+    /// the lock until the transaction commits or rolls back, even if the TTL elapses.
     ///
     /// Call this before anything else in the transaction. The `Redlock` must have exactly one node,
     /// which must be a [`PostgresNode`](crate::PostgresNode) connected to the transaction's

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod blocking;
+mod call_shapes;
 mod determinism;
 mod documented_metrics;
 mod fenced_storage;

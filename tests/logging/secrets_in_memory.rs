@@ -111,6 +111,11 @@ async fn recipes_leak_no_token() {
     let transcript = &setup.transcript;
     let redlock = setup.redlock();
 
+    let run = redlock
+        .lock("run")
+        .run(async |handle| transcript.debug(&handle));
+    run.await.unwrap();
+
     let owner = redlock.lock("reentrant").reentrant();
     transcript.debug(&(owner.acquire().await.unwrap(), &owner));
 

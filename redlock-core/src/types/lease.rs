@@ -128,7 +128,7 @@ impl AsRef<Self> for Lease {
     }
 }
 
-/// The reason a lock was lost before its holder released it.
+/// The reason a lock is no longer held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
@@ -148,6 +148,11 @@ pub enum LossReason {
     /// The leader did not report [progress](crate::Election::progress_timeout) in time.
     #[display("its holder reported no progress")]
     NoProgress,
+    /// The lock was released normally, but a [`LockHandle`](crate::LockHandle) or
+    /// [`Term`](crate::Term) was checked afterward. Only their `check` methods return this reason,
+    /// and it is never logged or counted as a loss.
+    #[display("it has already been released")]
+    Released,
 }
 
 impl LossReason {
@@ -158,6 +163,7 @@ impl LossReason {
             Self::QuorumLost => "quorum_lost",
             Self::MaxHoldExceeded => "max_hold_exceeded",
             Self::NoProgress => "no_progress",
+            Self::Released => "released",
         }
     }
 }

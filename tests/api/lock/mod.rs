@@ -15,6 +15,7 @@ mod fairness;
 mod fence_counters;
 mod fence_holders;
 mod fencing;
+mod handle;
 mod holding;
 mod local_lock;
 mod multi_lock;

@@ -29,7 +29,7 @@ async fn every_call_can_be_spawned() {
             let mut count = 0;
             redlock
                 .lock("run")
-                .run(async |lease| count += lease.token().as_bytes().len())
+                .run(async |handle| count += handle.token().as_bytes().len())
                 .await?;
             let guard = redlock.lock("r").timeout(SECOND).await?;
             guard.extend(SECOND).await?;
@@ -204,7 +204,7 @@ async fn refused_release_is_not_a_loss_without_at_most_once_delivery() {
     let nodes = Nodes::new(1);
     nodes.memory(0).disable(Capability::AtMostOnce);
     let lock = nodes.redlock().lock("r");
-    lock.run(async |lease| nodes.memory(0).evict(lease.resource()))
+    lock.run(async |handle| nodes.memory(0).evict(handle.resource()))
         .await
         .unwrap();
 }
