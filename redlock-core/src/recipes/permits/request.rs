@@ -19,7 +19,7 @@ impl Request {
     pub(super) fn size(&self) -> usize {
         match self.demand {
             Demand::Any(permits) => permits,
-            Demand::All => self.names.permits.len(),
+            Demand::All => self.names.count,
         }
     }
 
@@ -49,7 +49,7 @@ impl Request {
     /// Returns `true` if both callers created the semaphore with the same number of permits. A
     /// caller with a lower limit must not be given one of the other's extra permits.
     pub(super) fn has_same_permit_count(&self, other: &Self) -> bool {
-        self.names.permits.len() == other.names.permits.len()
+        self.names.count == other.names.count
     }
 
     /// Returns `true` if there is time for two round trips before the caller's deadline.

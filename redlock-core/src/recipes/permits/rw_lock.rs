@@ -31,9 +31,9 @@ impl Redlock {
     /// # }
     /// ```
     pub fn rw_lock(&self, name: impl AsRef<str>) -> RwLock {
-        let readers = (0..Part::READERS).map(Part::Reader);
+        let name = name.as_ref();
         RwLock {
-            permits: Permits::new(self, name.as_ref(), Part::RwGate, readers),
+            permits: Permits::new(self, name, Part::RwGate, Part::Reader, Part::READERS),
         }
     }
 }

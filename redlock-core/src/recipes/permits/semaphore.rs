@@ -29,9 +29,9 @@ impl Redlock {
     /// ```
     pub fn semaphore(&self, name: impl AsRef<str>, permits: usize) -> Semaphore {
         // An invalid count is reported later, by each call that acquires permits.
-        let parts = (0..permits.clamp(1, Part::MAX_PERMITS)).map(Part::Permit);
+        let count = permits.clamp(1, Part::MAX_PERMITS);
         Semaphore {
-            permits: Permits::new(self, name.as_ref(), Part::Gate, parts),
+            permits: Permits::new(self, name.as_ref(), Part::Gate, Part::Permit, count),
             count: permits,
         }
     }

@@ -54,7 +54,7 @@ async fn take_free_permits(
     gate: GateState,
     cutoff: Cutoff,
 ) -> Result<(), FailedRequest> {
-    let count = first.names.permits.len();
+    let count = first.names.count;
     let acquisition = first.acquisition.next_step();
     let unused = || {
         let permits = first.names.shuffled(&acquisition);
@@ -87,7 +87,7 @@ async fn take_free_permits(
 /// Serves one batch while this process holds the gate. The batch size is the number of permits
 /// requested when the batch starts, capped at the total number of permits.
 async fn serve_batch(callers: &Arc<Callers>, first: &Request) -> Result<(), FailedRequest> {
-    let count = first.names.permits.len();
+    let count = first.names.count;
     let wanted: usize = callers.next(count).iter().map(|next| next.size()).sum();
     let mut remaining = wanted.min(count);
     let mut watch = Watch::all(callers, first);
