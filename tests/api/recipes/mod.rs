@@ -8,6 +8,7 @@ mod once;
 mod reentrant;
 mod rw_lock;
 mod semaphore;
+mod semaphore_scans;
 mod settings;
 
 use redlocks::{Redlock, RedlockBuilder};

@@ -2,6 +2,7 @@
 
 mod abandoned_waits;
 mod capacity;
+mod concurrent_tries;
 mod gate;
 mod high_latency_writer;
 mod polling;

@@ -106,6 +106,10 @@ impl Semaphore {
     ///
     /// This method bypasses the queue, so it may take a permit ahead of a waiting caller.
     ///
+    /// It is suitable for load shedding. Finding that the semaphore is full requires reading every
+    /// permit, but concurrent calls on the same `Redlock` share that read. Nothing is cached, so
+    /// `None` means that each permit was taken at some point during the call.
+    ///
     /// # Errors
     ///
     /// Returns any error from [`Lock::try_acquire`], or [`Error::Config`] if the number of permits
