@@ -26,6 +26,11 @@ pub trait FenceTransaction<Transaction> {
     /// # Cancel safety
     ///
     /// If the future is dropped before it completes, the lock hasn't been verified.
+    ///
+    /// SQLx's own `begin` isn't cancel safe in 0.8.4 through 0.9.0: it can leave a transaction open
+    /// on a pooled connection, which then loses later writes. Wherever your code can be cancelled,
+    /// such as under `run`, clone the pool and begin the transaction with
+    /// `tokio::spawn(async move { pool.begin().await }).await??`.
     fn fence(
         &self,
         transaction: &mut Transaction,

@@ -17,6 +17,7 @@
 //! | `setup_script` | Search path safety during setup |
 //! | `row_versions` | Long-lived snapshots and concurrent updates |
 //! | `fencing` | Transaction fencing |
+//! | `fenced_leader` | The book's example of a fenced transaction, cancelled during `BEGIN` |
 //! | `lost_updates` | Transaction fencing with frozen processes and server crashes |
 //! | `rollout` | The book's example of migrating from advisory locks |
 //! | `redis_migration` | Migrating from Redis to PostgreSQL |
@@ -30,6 +31,7 @@ mod commits;
 mod conformance;
 mod connections;
 mod failover;
+mod fenced_leader;
 mod fencing;
 mod harness;
 mod high_latency;
