@@ -19,10 +19,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // The lease is all that another process needs to adopt the lock. Treat it as a secret, because
     // anyone who has it can release the lock.
     let lease = redlock.lock("video:7").await?.into_lease();
-    let mut worker = Command::new(env::current_exe()?);
-    worker
+    let status = Command::new(env::current_exe()?)
         .args(&urls)
         .env("LEASE", serde_json::to_string(&lease)?)
         .status()?;
+    if !status.success() {
+        return Err(format!("the worker failed: {status}").into());
+    }
     Ok(())
 }
