@@ -7,6 +7,7 @@
 //! | `quorums` | Mixed-backend quorums and duplicate servers |
 //! | `stalls` | Server stalls and restarts, with default settings |
 //! | `blocked_runtime` | Holders that never yield to the runtime |
+//! | `shared_client` | One client shared by workers that each have a runtime |
 //! | `process_exit` | Processes that exit while holding a lock |
 //!
 //! The secret leak checks in `tests/logging` and some CLI tests also run on every backend.
@@ -19,5 +20,6 @@ mod outages;
 mod process_exit;
 mod quorums;
 mod recipes;
+mod shared_client;
 mod stalls;
 mod support;
