@@ -1,6 +1,6 @@
 //! The `reset` subcommand, which forcibly removes a lock's underlying keys.
 
-use futures::{TryStreamExt, future::try_join_all};
+use futures::{StreamExt, TryStreamExt, stream};
 use redlocks::{
     Redlock,
     admin::{self, Holder, HumanDuration, KeyState, ListedLock, LockState, Part, Status},
@@ -59,12 +59,11 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
             "{name:?} is not held: to rerun a scheduled job, use `redlock run` without --once-per"
         )));
     }
-    let resets = try_join_all(
-        permits
-            .iter()
-            .map(|permit| redlock.reset(permit.resource())),
-    )
-    .await?;
+    let resets: Vec<_> = stream::iter(&permits)
+        .map(|permit| redlock.reset(permit.resource()))
+        .buffered(MAX_CONCURRENT_RESETS)
+        .try_collect()
+        .await?;
     let mut holders: Vec<_> = permits
         .iter()
         .filter_map(|permit| permit.holder()?.name())
@@ -159,3 +158,8 @@ fn not_held(message: impl ToString) -> Outcome {
 fn no_quorum(message: impl ToString) -> Outcome {
     Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(message)
 }
+
+/// The node timeout includes waiting for a connection, so resetting all of a large semaphore's
+/// permits concurrently would time out on a slow link. This limit still covers all of a writer's
+/// keys in one batch.
+const MAX_CONCURRENT_RESETS: usize = Part::READERS;
