@@ -4,7 +4,12 @@ use std::{cell::Cell, future::pending, sync::Mutex};
 
 use futures::{StreamExt, TryStreamExt, future::join_all};
 use redlock_testkit::MemoryCache;
-use redlocks::{Error, Redlock, Renewal, node::Capability, recipes::Term};
+use redlocks::{
+    Error, Redlock, Renewal,
+    admin::Part,
+    node::{Capability, Resource},
+    recipes::Term,
+};
 use redlocks_tests::{
     backend::{Backend, BackendKind},
     on_each_backend,
@@ -267,4 +272,25 @@ fn node_reconnects_on_new_runtime(kind: BackendKind) {
     let lease = Runtime::new().unwrap().block_on(acquire);
     let release = Runtime::new().unwrap().block_on(redlock.release(&lease));
     assert!(release.is_released(), "{release}");
+}
+
+on_each_backend!(largest_semaphore_grants_exactly_256_permits);
+async fn largest_semaphore_grants_exactly_256_permits(kind: BackendKind) {
+    let (_server, [holder, other]) = start(kind);
+    let mut permits = holder.semaphore("s", 256).acquire_many(256).await.unwrap();
+    assert_eq!(permits.len(), 256);
+    let semaphore = other.semaphore("s", 256);
+    assert!(semaphore.try_acquire().await.unwrap().is_none());
+
+    // Both ways of acquiring find the only free permit.
+    assert!(permits.pop().unwrap().release().await.is_released());
+    let _tried = semaphore.try_acquire().await.unwrap().unwrap();
+
+    let waiter = tokio::spawn(semaphore.acquire());
+    let gate = Part::Gate.resource("", &Resource::new("s").unwrap());
+    let is_waiting = async || holder.is_locked(&gate).await.unwrap();
+    wait_until("the waiter holds the gate", is_waiting).await;
+    assert!(permits.pop().unwrap().release().await.is_released());
+    let _awaited = waiter.await.unwrap().unwrap();
+    assert!(semaphore.try_acquire().await.unwrap().is_none());
 }

@@ -1,7 +1,12 @@
 //! Tests the CLI against a real server for each backend, both alone and in a quorum with Redis.
 
+use redlocks::Guard;
 use redlocks_tests::{
-    backend::BackendKind, kubernetes::Kubernetes, on_each_backend, server::Servers,
+    backend::BackendKind,
+    kubernetes::Kubernetes,
+    on_each_backend,
+    server::{Direction, Flow, Servers},
+    timeouts::{HOUR, LONG, MS},
 };
 
 use crate::postgres::{assert_contains, run};
@@ -54,6 +59,43 @@ fn backend_forms_quorum_with_redis(kind: BackendKind) {
     redis[0].suspend();
     run(urls, &["lock", "a", "10m"], 0);
     run(&backend.url(), &["status", "a"], 0);
+}
+
+/// Acquires all permits of a 256-permit semaphore named `api`.
+async fn fill_largest_semaphore(url: &str) -> Vec<Guard> {
+    let redlock = redlocks::open(url).unwrap();
+    let semaphore = redlock.semaphore("api", 256);
+    let semaphore = semaphore.configure_lock(|lock| lock.ttl(HOUR).timeout(LONG));
+    let permits = semaphore.acquire_many(256).await.unwrap();
+    // The gate is released in the background, which can't happen while the test waits for the CLI.
+    assert!(redlock.flush(LONG).await);
+    permits
+}
+
+on_each_backend!(status_and_reset_cover_all_256_permits);
+async fn status_and_reset_cover_all_256_permits(kind: BackendKind) {
+    let backend = kind.start();
+    let url = &backend.url();
+    let _permits = fill_largest_semaphore(url).await;
+
+    assert_contains(&run(url, &["status", "api"], 0).stdout, "256 permits");
+    run(url, &["reset", "api"], 0);
+    assert_eq!(run(url, &["list", "api"], 0).stdout, "");
+}
+
+/// On MySQL's four connections, resetting 256 permits takes at least 128 round trips, which add up
+/// to more than the 9-second node timeout.
+#[tokio::test]
+#[ignore = "slow"]
+async fn reset_clears_largest_semaphore_over_slow_link() {
+    let backend = BackendKind::MySql.start();
+    let url = &backend.url();
+    let _permits = fill_largest_semaphore(url).await;
+    let proxy = backend.proxy_for(url);
+    proxy.set(Direction::Replies, Flow::Delay(75 * MS));
+
+    run(&proxy.url(), &["reset", "api"], 0);
+    assert_eq!(run(url, &["list", "api"], 0).stdout, "");
 }
 
 #[test]

@@ -292,8 +292,8 @@ async fn invalid_counts_and_names_are_rejected_before_any_request() {
             assert_eq!(error.to_string(), expected);
         }
     };
-    for permits in [0, 65] {
-        let message = format!("the number of permits must be between 1 and 64, got {permits}");
+    for permits in [0, 257] {
+        let message = format!("the number of permits must be between 1 and 256, got {permits}");
         assert_rejected("s", permits, permits, &message).await;
     }
     assert_rejected("", 3, 1, "the resource name must not be empty").await;

@@ -11,7 +11,7 @@ use crate::{
 
 impl Redlock {
     /// Creates a semaphore that allows at most `permits` holders across all processes. `permits`
-    /// must be between 1 and 64.
+    /// must be between 1 and 256.
     ///
     /// This doesn't contact the nodes, so you can create a semaphore wherever you need one.
     ///
