@@ -1,6 +1,7 @@
 //! The redlocks benchmark suite. See this crate's README for a description of each benchmark.
 
 mod awake;
+mod backend;
 mod case;
 mod client;
 mod clock;
@@ -80,8 +81,9 @@ enum Benchmark {
     Postgres,
     /// Compares uncontended locks on MySQL or MariaDB with a hand-written lease row.
     Mysql,
-    /// Measures a semaphore's throughput and acquisition latency with more tasks than permits.
-    Semaphore,
+    /// Measures an oversubscribed semaphore, both with callers that wait and with callers that use
+    /// `try_acquire` to shed load.
+    Semaphore(semaphore::Options),
     /// Runs a lock client on behalf of a parent benchmark process.
     #[command(hide = true)]
     Worker { kind: ClientKind, urls: Vec<String> },
@@ -125,7 +127,7 @@ fn run(
         Benchmark::HotLock => hot_lock::measure(&settings),
         Benchmark::Postgres => postgres::measure(&settings),
         Benchmark::Mysql => mysql::measure(&settings),
-        Benchmark::Semaphore => semaphore::measure(&settings),
+        Benchmark::Semaphore(options) => semaphore::measure(&options, &settings),
         Benchmark::Worker { kind, urls } => return worker::serve(kind, &urls, settings.threads),
         Benchmark::Spin => return awake::spin(),
     };

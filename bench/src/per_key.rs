@@ -8,9 +8,10 @@ use std::{collections::BTreeMap, time::Duration};
 use clap::{Args, ValueEnum, value_parser};
 use redlocks_tests::server::Servers;
 
-use self::contender::{Backend, Contender};
+use self::contender::Contender;
 use crate::{
     Failure, Settings,
+    backend::Backend,
     case::run_rounds,
     clock::Instant,
     machine,

@@ -1,77 +1,42 @@
 //! Measures a contended semaphore shared by several clients in one process.
 
-use std::time::{Duration, Instant};
+mod flood;
+mod shedding;
+mod waiting;
 
-use futures::future::try_join_all;
-use redlocks::recipes::Semaphore;
-use redlocks_tests::server::Servers;
-use tokio::time::sleep;
+use clap::{Args, ValueEnum};
+use redlocks_tests::server::Server;
 
-use crate::{
-    Failure, Settings, machine,
-    report::{Report, Table, number},
-    series::Series,
-    worker::runtime,
-};
+use crate::{Failure, Settings, machine, report::Report};
 
-pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
-    let length = Duration::from_secs(if settings.quick { 1 } else { 10 });
-    let sets = [Servers::start(1)?, Servers::start(3)?];
-    let title = format!(
-        "{PERMITS} permits held for {HOLD:?}, {CLIENTS} clients with {TASKS} tasks each: \
-         waits in ms"
-    );
-    let columns = [
-        "Servers",
-        "Permits/s",
-        "Theoretical maximum",
-        "Median wait",
-        "p99",
-    ];
-    let mut table = Table::new(&title, &columns);
-    for servers in &sets {
-        let waits = runtime(settings.threads)?.block_on(waits(&servers.urls(), length))?;
-        let rate = waits.len() as f64 / length.as_secs_f64();
-        let waits: Series = waits.into_iter().collect();
-        table.row([
-            servers.len().to_string(),
-            number(rate),
-            number(PERMITS as f64 / HOLD.as_secs_f64()),
-            number(waits.median()),
-            number(waits.quantile(0.99)),
-        ]);
+/// Selects what to measure.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The workloads to run, separated by commas.
+    #[arg(long, value_delimiter = ',', default_value = "waiting,shedding")]
+    workloads: Vec<Workload>,
+    #[command(flatten)]
+    shedding: shedding::SheddingOptions,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Workload {
+    /// Tasks call `acquire` in a loop.
+    Waiting,
+    /// Calls to `try_acquire` arrive at a fixed rate.
+    Shedding,
+}
+
+pub(crate) fn measure(options: &Options, settings: &Settings) -> Result<Report, Failure> {
+    let machine = machine::describe(&Server::start()?)?;
+    let mut report = Report::new("Contended semaphore", &machine);
+    for workload in &options.workloads {
+        report.add(match workload {
+            Workload::Waiting => waiting::measure(settings)?,
+            Workload::Shedding => shedding::measure(&options.shedding, settings)?,
+        });
     }
-    let mut report = Report::new("Contended semaphore", &machine::describe(&sets[0][0])?);
-    report.add(table);
     Ok(report)
 }
 
-/// Returns the latency, in milliseconds, of every acquisition that completes within `length`.
-async fn waits(urls: &[String], length: Duration) -> Result<Vec<f64>, Failure> {
-    let end = Instant::now() + length;
-    let mut tasks = Vec::new();
-    for _ in 0..CLIENTS {
-        let semaphore = redlocks::open(urls)?.semaphore("busy", PERMITS);
-        tasks.extend((0..TASKS).map(|_| tokio::spawn(work(semaphore.clone(), end))));
-    }
-    let results = try_join_all(tasks).await?;
-    Ok(results.into_iter().collect::<Result<Vec<_>, _>>()?.concat())
-}
-
-async fn work(semaphore: Semaphore, end: Instant) -> Result<Vec<f64>, redlocks::Error> {
-    let mut waits = Vec::new();
-    loop {
-        let called = Instant::now();
-        let _permit = semaphore.acquire().await?;
-        if Instant::now() > end {
-            return Ok(waits);
-        }
-        waits.push(called.elapsed().as_secs_f64() * 1000.0);
-        sleep(HOLD).await;
-    }
-}
-
-const PERMITS: usize = 64;
 const CLIENTS: usize = 4;
-const TASKS: usize = 32;
-const HOLD: Duration = Duration::from_millis(100);

@@ -1,13 +1,8 @@
 //! The clients that the per-key benchmark compares, and the servers they run on.
 
 use clap::ValueEnum;
-use redlocks_tests::{
-    mysql::MySql,
-    postgres::{Postgres, PostgresOptions},
-    server::Servers,
-};
 
-use crate::{Failure, client::ClientKind, mysql};
+use crate::{Failure, backend::Backend, client::ClientKind};
 
 /// A combination of a client and a backend.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -68,59 +63,7 @@ impl Contender {
                 Backend::postgres("?pgbouncer=true")?,
             ),
             Self::Advisory => (ClientKind::AdvisoryLockPool, Backend::postgres("")?),
-            Self::Mysql => (
-                ClientKind::RedlocksMysql,
-                Backend::MySql(Box::new(mysql::start_server()?)),
-            ),
-        })
-    }
-}
-
-/// A contender's servers, which shut down when dropped.
-pub(super) enum Backend {
-    Redis(Servers),
-    Postgres {
-        server: Box<Postgres>,
-        url_query: &'static str,
-    },
-    MySql(Box<MySql>),
-}
-
-impl Backend {
-    pub(super) fn urls(&self) -> Vec<String> {
-        match self {
-            Self::Redis(servers) => servers.urls(),
-            Self::Postgres { server, url_query } => vec![server.url() + url_query],
-            Self::MySql(server) => vec![server.url()],
-        }
-    }
-
-    /// Returns the number of commands that the first Redis server has executed, including those
-    /// called from scripts, or `None` for other backends.
-    pub(super) fn commands(&self) -> Result<Option<u64>, Failure> {
-        let Self::Redis(servers) = self else {
-            return Ok(None);
-        };
-        let info: String = servers[0].cmd(&["INFO", "stats"])?;
-        let count = info
-            .lines()
-            .find_map(|line| line.strip_prefix("total_commands_processed:"))
-            .ok_or("the server does not report a command count")?;
-        Ok(Some(count.trim().parse()?))
-    }
-
-    fn redis(servers: usize) -> Result<Self, Failure> {
-        Ok(Self::Redis(Servers::start(servers)?))
-    }
-
-    fn postgres(url_query: &'static str) -> Result<Self, Failure> {
-        let server = PostgresOptions::new()
-            .set("shared_buffers", "128MB")
-            .set("max_connections", "400")
-            .start()?;
-        Ok(Self::Postgres {
-            server: Box::new(server),
-            url_query,
+            Self::Mysql => (ClientKind::RedlocksMysql, Backend::mysql()?),
         })
     }
 }

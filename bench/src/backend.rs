@@ -1,0 +1,62 @@
+//! Temporary servers for the benchmarks that run on multiple backends.
+
+use redlocks_tests::{
+    mysql::MySql,
+    postgres::{Postgres, PostgresOptions},
+    server::Servers,
+};
+
+use crate::{Failure, mysql};
+
+/// A backend's servers, which shut down when dropped.
+pub(crate) enum Backend {
+    Redis(Servers),
+    Postgres {
+        server: Box<Postgres>,
+        url_query: &'static str,
+    },
+    MySql(Box<MySql>),
+}
+
+impl Backend {
+    pub(crate) fn urls(&self) -> Vec<String> {
+        match self {
+            Self::Redis(servers) => servers.urls(),
+            Self::Postgres { server, url_query } => vec![server.url() + url_query],
+            Self::MySql(server) => vec![server.url()],
+        }
+    }
+
+    /// Returns the number of commands that the first Redis server has executed, including those
+    /// called from scripts, or `None` for other backends.
+    pub(crate) fn commands(&self) -> Result<Option<u64>, Failure> {
+        let Self::Redis(servers) = self else {
+            return Ok(None);
+        };
+        let info: String = servers[0].cmd(&["INFO", "stats"])?;
+        let count = info
+            .lines()
+            .find_map(|line| line.strip_prefix("total_commands_processed:"))
+            .ok_or("the server does not report a command count")?;
+        Ok(Some(count.trim().parse()?))
+    }
+
+    pub(crate) fn redis(servers: usize) -> Result<Self, Failure> {
+        Ok(Self::Redis(Servers::start(servers)?))
+    }
+
+    pub(crate) fn postgres(url_query: &'static str) -> Result<Self, Failure> {
+        let server = PostgresOptions::new()
+            .set("shared_buffers", "128MB")
+            .set("max_connections", "400")
+            .start()?;
+        Ok(Self::Postgres {
+            server: Box::new(server),
+            url_query,
+        })
+    }
+
+    pub(crate) fn mysql() -> Result<Self, Failure> {
+        Ok(Self::MySql(Box::new(mysql::start_server()?)))
+    }
+}
