@@ -151,3 +151,31 @@ async fn locks_work_with_unusual_session_defaults() {
     drop(uncommitted);
     assert!(guard.release().await.is_released());
 }
+
+#[tokio::test]
+async fn locks_work_with_sqlx_url_options() {
+    let server = MySql::start().unwrap();
+    let other = redlock(&server.url());
+    let socket = format!("socket={}", server.sql("SELECT @@socket").unwrap());
+    for options in [
+        "timezone=%2B08:00",
+        "time-zone=SYSTEM",
+        "statement-cache-capacity=0",
+        "statement-cache-capacity=1",
+        "sslmode=disabled",
+        &socket,
+        "charset=latin1",
+        "collation=utf8mb4_bin",
+        "charset=binary",
+        "charset=latin1&collation=latin1_bin",
+        "charset=utf16",
+    ] {
+        let redlock = redlock(&format!("{}?{options}", server.url()));
+        let guard = redlock.lock("café").await.expect(options);
+        assert!(other.is_locked("café").await.unwrap(), "{options}");
+        assert!(!redlock.is_locked("CAFE").await.unwrap(), "{options}");
+        let listed: Vec<_> = redlock.list("").unwrap().try_collect().await.unwrap();
+        assert_eq!(listed.len(), 1, "{options}");
+        assert!(guard.release().await.is_released(), "{options}");
+    }
+}
