@@ -151,6 +151,29 @@ async fn redirection_to_dead_master_is_not_reported_as_unsent() {
 
 #[tokio::test]
 #[ignore = "cluster"]
+async fn rejected_resend_reports_server_error_with_unknown_delivery() {
+    let cluster = Cluster::start().unwrap();
+    let node = node(&cluster);
+    let name = resource(&name_on(&cluster, 0));
+    node.check().await.unwrap();
+    cluster[0]
+        .cmd::<()>(&["CONFIG", "SET", "maxmemory", "1"])
+        .unwrap();
+    // The `redis` crate retries on random members, so it occasionally gets through without our
+    // resend. Repeat until it doesn't.
+    assert_eventually(TEST_TIMEOUT, async || {
+        disconnect_clients(&cluster);
+        let vote = node.acquire(&name, &token("mine"), ttl(HOUR)).await;
+        let error = vote.unwrap_err();
+        assert!(error.to_string().contains("OOM"), "{error}");
+        assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+        error.delivery() == Delivery::Unknown
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "cluster"]
 async fn error_reply_to_resend_does_not_disable_resending() {
     let cluster = Cluster::start().unwrap();
     let node = node(&cluster);
