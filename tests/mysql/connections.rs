@@ -41,6 +41,18 @@ async fn tls_verifies_server_certificate_against_ca() {
 }
 
 #[tokio::test]
+async fn tls_hostname_mismatch_lists_valid_names() {
+    let server = MySqlOptions::new().tls().start().unwrap();
+    // This address reaches the same server, but isn't listed in its certificate.
+    let url = create_user(&server, "ALL").replace("127.0.0.1", "0.0.0.0");
+    let ca = server.certificate().unwrap().display();
+    let node = open(&format!("{url}?ssl-mode=verify_identity&ssl-ca={ca}"));
+    let error = acquire(&node, "r", "mine").await.unwrap_err();
+    assert!(error.to_string().contains("not valid for name"), "{error}");
+    assert!(error.to_string().contains("localhost"), "{error}");
+}
+
+#[tokio::test]
 async fn required_tls_sends_nothing_in_plaintext() {
     let server = MySql::start().unwrap();
     let proxy = server.proxy().unwrap();

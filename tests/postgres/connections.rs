@@ -183,6 +183,7 @@ async fn tls_rejects_hostname_mismatch() {
     let node = with_test_timeouts(config(&url).root_certificates(root));
     let error = node.inspect(&resource("r")).await.unwrap_err();
     assert!(error.to_string().contains("not valid for name"), "{error}");
+    assert!(error.to_string().contains("localhost"), "{error}");
 }
 
 #[tokio::test]

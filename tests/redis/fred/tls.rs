@@ -39,4 +39,6 @@ async fn tls_host_name_is_verified() {
         error.to_string().contains("certificate: NotValidForName"),
         "{error}"
     );
+    let remedy = "connect with a hostname that the certificate covers";
+    assert!(error.to_string().contains(remedy), "{error}");
 }

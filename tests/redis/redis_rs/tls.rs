@@ -58,5 +58,6 @@ async fn tls_url_uses_system_root_certificates() {
         .check()
         .await
         .unwrap_err();
-    assert!(error.to_string().contains("not valid for name"), "{error}");
+    let expected = r#"not valid for name "0.0.0.0": connect with a hostname"#;
+    assert!(error.to_string().contains(expected), "{error}");
 }
