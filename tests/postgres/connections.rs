@@ -1,7 +1,7 @@
 //! Verifies connection setup, reconnects, TLS and secret redaction against a real PostgreSQL
 //! server.
 
-use std::fs;
+use std::{fs, net::TcpListener, time::Duration};
 
 use futures::StreamExt;
 use redlock_testkit::NodeExt;
@@ -97,6 +97,29 @@ async fn subscription_closes_if_connection_is_unresponsive() {
     );
     proxy.set(Direction::Replies, Flow::Pass);
     assert_notifies(&node).await;
+}
+
+#[tokio::test]
+async fn subscribe_with_uses_its_own_connect_timeout() {
+    let server = Postgres::start().unwrap();
+    let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("postgres://app@{}/shop", unresponsive.local_addr().unwrap());
+    for (listener, expected) in [
+        (config(&url).connect_timeout(700 * MS), "in 700ms"),
+        (config(&format!("{url}?connect_timeout=1")), "in 1s"),
+    ] {
+        let node = with_test_timeouts(config(&server.url()).subscribe_with(listener));
+        let error = node.subscribe_to(&resource("r"), None).await.err().unwrap();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn subscribe_with_rejects_zero_connect_timeout() {
+    let listener = config("postgres://app@db").connect_timeout(Duration::ZERO);
+    let config = config("postgres://app@pooler").subscribe_with(listener);
+    let error = PostgresNode::new(config).unwrap_err();
+    assert!(error.to_string().contains("greater than zero"), "{error}");
 }
 
 #[tokio::test]
