@@ -21,4 +21,4 @@ redis.pcall('RPUSH', signal, '1')
 if redis.pcall('PEXPIRE', signal, signal_ttl) ~= 1 then
   redis.pcall('DEL', signal)
 end
-return value and {ok = 'OK'}
+return value and 'OK'

@@ -1,7 +1,8 @@
 -- Wraps every script; `script.rs` substitutes the body for the uppercase placeholder.
 --
 -- The first argument is a request ID, which the body doesn't see. Returns that ID and the body's
--- result, so that the client can verify that the reply is its own.
+-- result, so that the client can verify that the reply is its own. If the result is the string 'OK',
+-- returns only the ID, which is much cheaper to encode and parse than an array.
 local request_id = table.remove(ARGV, 1)
 
 -- Errors are caught and returned, because older servers hide the code of an uncaught error.
@@ -12,5 +13,8 @@ end)
 local err = type(result) == 'table' and result.err
 if err or not succeeded then
   return {err = err or tostring(result)}
+end
+if result == 'OK' then
+  return request_id
 end
 return {request_id, result or false} -- nil would end the array

@@ -92,6 +92,50 @@ async fn wrong_reply_type_is_a_protocol_error(adapter: Adapter) {
     }
 }
 
+each_adapter!(bare_ok_is_a_mismatched_reply);
+async fn bare_ok_is_a_mismatched_reply(adapter: Adapter) {
+    assert_mismatched(adapter, |_| "+OK\r\n".to_owned()).await;
+    assert_mismatched(adapter, |_| bulk_string("OK")).await;
+}
+
+each_adapter!(earlier_request_id_is_a_mismatched_reply);
+async fn earlier_request_id_is_a_mismatched_reply(adapter: Adapter) {
+    assert_mismatched(adapter, bulk_string).await;
+    assert_mismatched(adapter, |id| format!("*2\r\n{}+OK\r\n", bulk_string(id))).await;
+}
+
+each_adapter!(incremented_request_id_is_a_mismatched_reply);
+/// An application that receives a request ID in place of its counter can't produce the next ID by
+/// incrementing it.
+async fn incremented_request_id_is_a_mismatched_reply(adapter: Adapter) {
+    assert_mismatched(adapter, |id| bulk_string(id.wrapping_add(1))).await;
+}
+
+/// Renews a lock, then asserts that neither a renewal nor a release accepts the reply that
+/// `make_reply` builds from the first renewal's request ID.
+async fn assert_mismatched(adapter: Adapter, make_reply: fn(u64) -> String) {
+    let server = Server::start().unwrap();
+    let (fake, node) = connect(adapter, &server).await;
+    let name = resource("r");
+    let mine = token("mine");
+    let extend = || node.extend(&name, &mine, ttl(HOUR));
+    assert_eq!(acquire(&node).await.unwrap(), Vote::granted());
+    assert_eq!(extend().await.unwrap(), Vote::granted());
+
+    let reply: &str = make_reply(fake.last_request_id()).leak();
+    fake.set_reply("EVALSHA", FakeReply::Bytes(reply.as_bytes()));
+    for vote in [extend().await, node.release(&name, &mine).await] {
+        let error = vote.expect_err(reply);
+        assert!(error.to_string().contains("another command"), "{error}");
+        assert_eq!(error.delivery(), Delivery::Unknown);
+    }
+}
+
+fn bulk_string(value: impl ToString) -> String {
+    let text = value.to_string();
+    format!("${}\r\n{text}\r\n", text.len())
+}
+
 each_adapter!(incomplete_fenced_acquire_reply_is_a_protocol_error);
 async fn incomplete_fenced_acquire_reply_is_a_protocol_error(adapter: Adapter) {
     let server = Server::start().unwrap();

@@ -79,7 +79,12 @@ pub(super) fn with_request_id(command: &Command<'_>, result: Value) -> Value {
     }
     let arguments: Vec<_> = command.arguments().collect();
     let keys: usize = str::from_utf8(arguments[1]).unwrap().parse().unwrap();
-    Value::Array(vec![Value::Bytes(arguments[2 + keys].to_vec()), result])
+    let id = Value::Bytes(arguments[2 + keys].to_vec());
+    if result == Value::ok() {
+        id
+    } else {
+        Value::Array(vec![id, result])
+    }
 }
 
 struct FakeSubscriber {

@@ -7,7 +7,7 @@ use std::{
     net::{Shutdown, SocketAddr, TcpListener, TcpStream},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread,
 };
@@ -54,8 +54,7 @@ impl FakeReply {
         match self {
             Self::Bytes(bytes) => client.write_all(bytes)?,
             Self::ScriptResult(result) => {
-                let keys: usize = words[2].parse().map_err(io::Error::other)?;
-                let id = &words[3 + keys];
+                let id = request_id(words).ok_or_else(|| io::Error::other("not a script call"))?;
                 write!(client, "*2\r\n${}\r\n{id}\r\n", id.len())?;
                 client.write_all(result)?;
             }
@@ -75,9 +74,16 @@ impl FakeReply {
     }
 }
 
+/// Returns a script call's request ID, which comes right after its keys.
+fn request_id(words: &[String]) -> Option<&String> {
+    let keys: usize = words.get(2)?.parse().ok()?;
+    words.get(3 + keys)
+}
+
 struct Shared {
     target: SocketAddr,
     fake_replies: Mutex<HashMap<String, FakeReply>>,
+    last_request_id: AtomicU64,
     is_closed: AtomicBool,
 }
 
@@ -93,6 +99,7 @@ impl FakeServer {
         let shared = Arc::new(Shared {
             target,
             fake_replies,
+            last_request_id: AtomicU64::new(0),
             is_closed,
         });
         let fake = Self {
@@ -123,6 +130,12 @@ impl FakeServer {
     /// Sets the reply to `command`. An empty name sets the default for all other commands.
     pub fn set_reply(&self, command: &str, reply: FakeReply) {
         self.shared.fake_replies().insert(command.to_owned(), reply);
+    }
+
+    /// Returns the request ID of the most recent `EVALSHA`, or 0 if there hasn't been one.
+    #[must_use]
+    pub fn last_request_id(&self) -> u64 {
+        self.shared.last_request_id.load(Ordering::Relaxed)
     }
 
     /// Clears the fake replies, so that every command reaches the real server again.
@@ -193,6 +206,11 @@ impl Shared {
                 .first()
                 .map(|word| word.to_uppercase())
                 .unwrap_or_default();
+            if command == "EVALSHA"
+                && let Some(id) = request_id(&words).and_then(|id| id.parse().ok())
+            {
+                self.last_request_id.store(id, Ordering::Relaxed);
+            }
             if let Some(reply) = self.reply_for(&command) {
                 reply.send(&words, client)?;
             } else {
