@@ -1,7 +1,10 @@
 //! Verifies error handling, retries and request sizes against a fake API server that sends canned
 //! responses.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    fs,
+    sync::{Arc, Mutex},
+};
 
 use redlock_testkit::NodeExt;
 use redlocks::{
@@ -11,6 +14,7 @@ use redlocks::{
 };
 use redlocks_tests::{
     secrets::Transcript,
+    server::Options,
     timeouts::{HOUR, LONG},
 };
 use tokio::{
@@ -93,6 +97,22 @@ async fn acquire_error(node: &RecordNode) -> NodeError {
     let ttl = Ttl::new(HOUR).unwrap();
     let vote = node.acquire(Resource::new("r").unwrap(), &token, ttl).await;
     vote.unwrap_err()
+}
+
+#[tokio::test]
+async fn tls_hostname_mismatch_lists_valid_names() {
+    // The handshake fails, so any TLS server will do.
+    let server = Options::new().tls().start().unwrap();
+    let certificate = server.certificate().unwrap();
+    let account_dir = certificate.parent().unwrap();
+    fs::copy(certificate, account_dir.join("ca.crt")).unwrap();
+    fs::write(account_dir.join("token"), "secret").unwrap();
+    // This address reaches the same server, but isn't listed in its certificate.
+    let address = format!("https://0.0.0.0:{}", server.port());
+    let store = KubernetesStore::new(&address, "shop", account_dir).unwrap();
+    let error = acquire_error(&RecordNode::new(store)).await;
+    assert!(error.to_string().contains("not valid for name"), "{error}");
+    assert!(error.to_string().contains("localhost"), "{error}");
 }
 
 #[tokio::test]
