@@ -41,6 +41,24 @@ async fn fence_blocks_takeover_of_prefixed_locks_until_commit() {
 }
 
 #[tokio::test]
+async fn handle_passes_the_fencing_check_until_run_returns() {
+    let server = Postgres::start().unwrap();
+    let pool = PgPool::connect_lazy(&server.url()).unwrap();
+    let locks = redlock(&server.url());
+    let run = locks.lock("r").run(async |handle| {
+        let mut transaction = pool.begin().await.unwrap();
+        locks.fence(&mut transaction, &handle).await?;
+        transaction.commit().await.unwrap();
+        Ok::<_, Error>(handle)
+    });
+    let handle = run.await.unwrap();
+
+    let mut transaction = pool.begin().await.unwrap();
+    let stale = locks.fence(&mut transaction, &handle).await;
+    assert!(matches!(stale, Err(Error::Lost { .. })), "{stale:?}");
+}
+
+#[tokio::test]
 async fn sql_and_config_errors_are_not_reported_as_lock_loss() {
     let server = Postgres::start().unwrap();
     let pool = PgPool::connect_lazy(&server.url()).unwrap();
