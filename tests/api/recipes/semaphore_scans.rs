@@ -140,19 +140,30 @@ async fn callers_that_disagree_on_the_count_do_not_share_a_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn caller_reads_for_itself_if_the_shared_read_fails_or_hangs() {
-    for (fault, delay) in [
-        (Fault::DropReply, Duration::ZERO),
-        (Fault::Hang, NODE_TIMEOUT),
-    ] {
+async fn free_permit_is_found_in_few_attempts_if_shared_reads_fail_or_hang() {
+    let cases: [(&[Fault], _); 3] = [
+        (&[Fault::DropReply], Duration::ZERO),
+        (&[Fault::DropReply; 2], Duration::ZERO),
+        (&[Fault::Hang], NODE_TIMEOUT),
+    ];
+    for (faults, delay) in cases {
         let mut full = Full::new(1).await;
         full.held.pop().unwrap().release().await;
-        full.script_reads([fault]);
+        full.nodes.0[0].script(RequestKind::Inspect, faults.to_vec());
         let start = Instant::now();
         full.assert_granted().await;
-        assert_eq!(start.elapsed(), delay + READ_TIME, "{fault:?}");
-        assert_eq!(full.nodes.memory(0).calls().acquire, 2, "{fault:?}");
+        assert_eq!(start.elapsed(), delay + READ_TIME, "{faults:?}");
+        assert!(full.nodes.memory(0).calls().acquire <= 3, "{faults:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_still_share_reads_after_one_has_failed() {
+    let full = Full::new(1).await;
+    full.script_reads([Fault::DelayReply(READ_TIME), Fault::DropReply]);
+    let earlier = full.start_read().await;
+    assert_all_refused((0..100).map(|_| full.spawn_try()).chain([earlier])).await;
+    assert!((1..=3).contains(&full.reads()), "{}", full.reads());
 }
 
 /// The callers wait for two slow reads in a row, which together exceed the node timeout.

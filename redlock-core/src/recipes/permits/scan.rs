@@ -1,7 +1,7 @@
 //! Lets concurrent `try_acquire` calls share one read of all the permits, called a *scan*.
 //!
-//! A caller only joins a scan that hasn't started, and results aren't cached. A permit that the scan
-//! rules out was therefore taken at some point during the call.
+//! A caller only joins a scan that hasn't started, and results aren't cached. A permit that the
+//! scan rules out was therefore taken at some point during the call.
 //!
 //! Shared scans run on the background task, so they don't depend on any caller being polled.
 
@@ -16,14 +16,6 @@ use scopeguard::ScopeGuard;
 use super::{Names, acquisition_for, read_permits};
 use crate::{acquire::Acquisition, runtime::locked, types::Resource};
 
-/// A permit that may be free.
-#[derive(Clone)]
-pub(super) struct Candidate {
-    pub(super) permit: Resource,
-    /// The number of nodes that reported the permit as free, or `None` if it wasn't read.
-    pub(super) free_nodes: Option<usize>,
-}
-
 /// Runs one scan at a time for a semaphore or reader-writer lock.
 #[derive(Default)]
 pub(super) struct Scanner {
@@ -31,42 +23,63 @@ pub(super) struct Scanner {
     waiting: Mutex<Option<Vec<oneshot::Sender<Vec<Candidate>>>>>,
 }
 
+/// A permit that may be free.
+#[derive(Clone)]
+struct Candidate {
+    permit: Resource,
+    /// The number of nodes that reported the permit as free, or `None` if it wasn't read.
+    free_nodes: Option<usize>,
+}
+
 impl Scanner {
-    /// Returns the permits that may be free.
+    /// Returns the permits that may be free, with the most promising one last.
     ///
-    /// If the shared scan fails or takes longer than the node timeout, the caller reads for itself.
-    /// If that fails too, every permit is a candidate, which leaves it to an attempt to report the
-    /// outage.
+    /// If the scan fails, this returns every permit and leaves it to an attempt to report the
+    /// outage. If each caller read for itself instead, those reads would pile up during the outage
+    /// and overload the client as soon as it reconnected.
     pub(super) async fn scan(
         self: &Arc<Self>,
         names: &Arc<Names>,
         acquisition: &Acquisition,
-    ) -> Vec<Candidate> {
-        let mut shared = self.join(names, acquisition).fuse();
-        let timeout = acquisition
-            .nodes()
-            .node_timeout(acquisition.spec.settings.ttl);
-        select_biased! {
-            result = shared => if let Ok(candidates) = result {
-                return candidates;
-            },
-            () = acquisition.sleep(timeout).fuse() => {}
+    ) -> Vec<Resource> {
+        let candidates = self.next_result(names, acquisition).await;
+        rank(candidates, names, acquisition)
+    }
+
+    /// Like [`scan`](Self::scan), but for a caller whose attempt was just refused. That rules out
+    /// an outage, so the caller reads for itself if the scan fails.
+    pub(super) async fn rescan(
+        self: &Arc<Self>,
+        names: &Arc<Names>,
+        acquisition: &Acquisition,
+    ) -> Vec<Resource> {
+        let mut candidates = self.next_result(names, acquisition).await;
+        if candidates.is_none() {
+            candidates = read_candidates(names, acquisition).await;
         }
-        // Still accept a late result. After a stall, every caller's own read is waiting for
-        // admission, and sending them all would stall the next shared scan too.
-        let mut own = read_candidates(names, acquisition).boxed().fuse();
-        let candidates = select_biased! {
-            result = shared => match result {
-                Ok(candidates) => Some(candidates),
-                Err(oneshot::Canceled) => own.await,
-            },
-            candidates = own => candidates,
+        rank(candidates, names, acquisition)
+    }
+
+    /// Waits for the next scan, and returns `None` if it fails.
+    ///
+    /// After a node timeout, the caller also reads for itself, in case the background task is
+    /// blocked. A late scan cancels that read, so a stalled server doesn't leave a backlog.
+    async fn next_result(
+        self: &Arc<Self>,
+        names: &Arc<Names>,
+        acquisition: &Acquisition,
+    ) -> Option<Vec<Candidate>> {
+        let own_read = async {
+            let ttl = acquisition.spec.settings.ttl;
+            acquisition
+                .sleep(acquisition.nodes().node_timeout(ttl))
+                .await;
+            read_candidates(names, acquisition).await
         };
-        let unread = |permit| Candidate {
-            permit,
-            free_nodes: None,
-        };
-        candidates.unwrap_or_else(|| names.permits().map(unread).collect())
+        select_biased! {
+            shared = self.join(names, acquisition).fuse() => shared.ok(),
+            own = own_read.fuse() => own,
+        }
     }
 
     /// Joins the next scan, scheduling it if necessary. The channel is closed if that scan fails.
@@ -125,12 +138,9 @@ impl Scanner {
 async fn read_candidates(names: &Names, acquisition: &Acquisition) -> Option<Vec<Candidate>> {
     let permits: Vec<_> = names.permits().collect();
     // Don't read permits that this process is releasing, since the read could overtake the release.
-    let readable: Vec<_> = permits
-        .iter()
-        .map(|permit| acquisition_for(acquisition, permit))
-        .filter(|permit| !permit.is_releasing())
-        .collect();
-    let free_nodes = read_permits(readable.iter().collect()).await;
+    let mut readable = permits.clone();
+    readable.retain(|permit| !acquisition_for(acquisition, permit).is_releasing());
+    let free_nodes = read_permits(acquisition, readable).await;
     if free_nodes.is_empty() {
         return None;
     }
@@ -143,4 +153,27 @@ async fn read_candidates(names: &Names, acquisition: &Acquisition) -> Option<Vec
             .filter(|candidate| candidate.free_nodes != Some(0))
             .collect(),
     )
+}
+
+/// Orders the candidates by the number of nodes on which they're free, so that any for which the
+/// nodes disagreed or didn't respond are tried last. After a failed read, every permit is a
+/// candidate.
+fn rank(
+    candidates: Option<Vec<Candidate>>,
+    names: &Names,
+    acquisition: &Acquisition,
+) -> Vec<Resource> {
+    let unread = |permit| Candidate {
+        permit,
+        free_nodes: None,
+    };
+    let mut candidates = candidates.unwrap_or_else(|| names.permits().map(unread).collect());
+    // Callers that shared a scan shouldn't all compete for the same permit.
+    let offset = acquisition.nodes().random_u32() as usize % candidates.len().max(1);
+    candidates.rotate_left(offset);
+    candidates.sort_by_key(|candidate| candidate.free_nodes);
+    candidates
+        .into_iter()
+        .map(|candidate| candidate.permit)
+        .collect()
 }

@@ -77,7 +77,7 @@ async fn take_free_permits(
         GateState::Busy if count > 1 => 1,
         _ => return Ok(()),
     };
-    let mut watch = Watch::read_once(callers, unused()).await;
+    let mut watch = Watch::read_once(callers, &acquisition, unused()).await;
     let limit = watch.free_count().saturating_sub(reserved);
     watch
         .acquire(single_permit_requests(callers, first, limit), grant)
