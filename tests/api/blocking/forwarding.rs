@@ -267,3 +267,31 @@ fn leader_is_reelected_after_step_down() {
     assert!(second.fence() > first.fence());
     assert!(!first.loss_signal().is_valid());
 }
+
+#[test]
+fn reentrant_while_held_reports_a_loss_during_or_before_its_body() {
+    let redlock = Nodes::new().redlock();
+    let owner = redlock.lock_options("r").ttl(LONG).reentrant();
+    let guard = owner.acquire().unwrap();
+    assert_eq!(guard.while_held(|| 7).unwrap(), 7);
+    let during = guard.while_held(|| drop(redlock.reset("r").unwrap()));
+    assert!(matches!(during, Err(Error::Lost { .. })), "{during:?}");
+    let before = guard.while_held::<()>(|| panic!("ran without the lock"));
+    assert!(matches!(before, Err(Error::Lost { .. })), "{before:?}");
+}
+
+#[test]
+fn semaphore_and_rw_lock_timeouts_override_the_builder() {
+    let builder = Nodes::new().builder().ttl(LONG).timeout(LONG / 4);
+    let redlock = redlocks::blocking::Redlock::new(builder).unwrap();
+    let semaphore = redlock.semaphore("r", 1);
+    let rw_lock = redlock.rw_lock("r");
+    let _held = [semaphore.acquire().unwrap(), rw_lock.write().unwrap()];
+    for result in [semaphore.timeout(MS).acquire(), rw_lock.timeout(MS).read()] {
+        let error = result.unwrap_err();
+        assert!(
+            matches!(error, Error::TimedOut { timeout: MS, .. }),
+            "{error}"
+        );
+    }
+}

@@ -313,3 +313,14 @@ fn zero_retry_delay_does_not_starve_holder() {
             .expect("the waiter never yielded the thread");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn waiter_acquires_as_soon_as_leaked_guard_expires() {
+    let lock = Nodes::new(1).redlock().lock("r").ttl(10 * SECOND);
+    let start = Instant::now();
+    std::mem::forget(lock.acquire().await.unwrap());
+    // Don't let the waiter's periodic stall check coincide with the expiry.
+    sleep(600 * MS).await;
+    let _next = lock.await.unwrap();
+    assert!(start.elapsed() <= 10_005 * MS, "{:?}", start.elapsed());
+}

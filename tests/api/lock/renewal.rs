@@ -607,3 +607,17 @@ async fn mutual_exclusion_holds_for_full_validity() {
         assert!((valid_until..valid_until + 10 * MS).contains(&Instant::now()));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn adopted_lock_survives_rolling_restart() {
+    let nodes = Nodes::new(3);
+    let client = || nodes.builder().ttl(SECOND).build().unwrap();
+    let lease = client().lock("r").await.unwrap().into_lease();
+    let guard = client().adopt(&lease).await.unwrap();
+    for node in 0..3 {
+        nodes.memory(node).crash_with_data_loss();
+        nodes.memory(node).restart();
+        sleep(2 * SECOND).await;
+        guard.check().unwrap();
+    }
+}

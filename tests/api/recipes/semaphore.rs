@@ -376,3 +376,31 @@ async fn semaphores_with_different_names_are_independent() {
     );
     drop((first, second));
 }
+
+#[tokio::test(start_paused = true)]
+async fn caller_does_not_inherit_a_cancelled_callers_settings() {
+    let nodes = Nodes::new(1);
+    nodes.script(0, RequestKind::Acquire, Fault::DelayReply(20 * MS));
+    let redlock = nodes.redlock();
+    let acquire_as = |owner| {
+        let semaphore = redlock.semaphore("s", 1);
+        semaphore.configure_lock(|lock| lock.owner(owner)).acquire()
+    };
+    let cancelled = tokio::time::timeout(10 * MS, acquire_as("first"));
+    let (first, second) = futures::join!(cancelled, acquire_as("second"));
+    assert!(first.is_err());
+    assert_eq!(second.unwrap().owner(), Some("second"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn acquire_many_replaces_a_permit_lost_while_waiting() {
+    let nodes = Nodes::new(1);
+    let semaphore = |owner| process(&nodes, owner).semaphore("s", 2);
+    let held = semaphore("a").acquire().await.unwrap();
+    let limited = semaphore("b").configure_lock(|lock| lock.max_hold(5 * SECOND));
+    let waiter = tokio::spawn(limited.timeout(10 * SECOND).acquire_many(2));
+    sleep(7 * SECOND).await;
+    drop(held);
+    let permits = waiter.await.unwrap().unwrap();
+    assert!(permits.len() == 2 && permits.iter().all(Guard::is_valid));
+}
