@@ -280,13 +280,13 @@ async fn loss_is_reported_once() {
     assert_eq!(log.count("lost QuorumLost"), 1);
     guard.check().unwrap_err();
     guard.release().await;
+    assert_eq!((log.count("released"), log.gauges()), (0, (0, 0)));
     let lost: Vec<_> = log
         .read()
         .into_iter()
         .filter(|line| line.contains("lost"))
         .collect();
     assert_eq!(lost.len(), 1, "{lost:?}");
-    assert_eq!((log.count("released"), log.gauges()), (0, (0, 0)));
 
     // Drop a guard at the exact moment it expires.
     let lock = redlock.lock("s").renewal(Renewal::off());

@@ -272,8 +272,10 @@ async fn reentrant_acquire_bypasses_queue() {
     let inner = owner.acquire().now_or_never().unwrap().unwrap();
     assert_eq!(inner.depth(), 2);
     drop(outer);
-    assert!(other.now_or_never().is_none());
+    sleep(100 * MS).await;
+    assert!(!other.is_finished());
     drop(inner);
+    assert!(other.await.unwrap().is_ok());
 }
 
 #[tokio::test(start_paused = true)]

@@ -79,7 +79,10 @@ async fn new_term_starts_after_leader_is_cancelled_or_steps_down() {
     sleep(20 * MS).await;
     assert_eq!(election.current_leader().await.unwrap(), None);
     let fences = terms.fences.lock().unwrap();
-    assert!(fences.len() >= 5 && fences.is_sorted(), "{fences:?}");
+    assert!(
+        fences.len() >= 5 && fences.is_sorted_by(|earlier, later| earlier < later),
+        "{fences:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
