@@ -1,20 +1,22 @@
 //! Verifies table creation, sweeping, row lock handling and the detection of unsafe settings
 //! against a real MySQL or MariaDB server.
 
+use std::time::Duration;
+
 use futures::{
     TryStreamExt,
     future::{join_all, try_join_all},
 };
 use redlocks::{
     mysql::MySqlStore,
-    node::{FailureKind, LockNode, Vote},
-    records::RecordStore,
+    node::{FailureKind, LockNode, NodeError, Vote, async_trait},
+    records::{RecordConnection, RecordNode, RecordStore},
 };
 use redlocks_tests::mysql::{MySql, MySqlOptions};
 use tokio::select;
 
 use crate::support::{
-    acquire, begin_with, create_table, key_literal, open, redlock, resource, wait_until,
+    acquire, begin_with, builder, create_table, key_literal, open, redlock, resource, wait_until,
 };
 
 #[tokio::test]
@@ -92,12 +94,32 @@ async fn sweep_works_with_sql_safe_updates() {
     assert_eq!(connection.sweep(10).await.unwrap(), 2);
 }
 
+/// A store whose node only sweeps after its first request.
+struct SweptOnce(MySqlStore);
+
+#[async_trait]
+impl RecordStore for SweptOnce {
+    fn label(&self) -> &str {
+        self.0.label()
+    }
+
+    async fn connect(&self) -> Result<Box<dyn RecordConnection>, NodeError> {
+        self.0.connect().await
+    }
+
+    fn sweep_interval(&self) -> Duration {
+        Duration::MAX
+    }
+}
+
 /// Releases never wait for a sweep's row locks, even when the sweep is slow. An open snapshot keeps
 /// deleted rows in the index, which slows down every scan the sweep makes.
 #[tokio::test]
 async fn sweep_does_not_block_releases_during_long_snapshot() {
     let server = MySql::start().unwrap();
-    let redlock = redlock(&server.url());
+    // The server counts all lock waits together, including those between two concurrent sweeps.
+    let node = RecordNode::new(SweptOnce(MySqlStore::open(server.url()).unwrap()));
+    let redlock = builder().node(node).build().unwrap();
     // The scan stops at the row that expires first, and locks it briefly.
     let _first = redlock.lock("first").await.unwrap();
     let lock = |number: u32| redlock.lock(number.to_string()).into_future();
