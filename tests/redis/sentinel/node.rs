@@ -365,9 +365,11 @@ async fn quarantine_after_failover_waits_for_lost_locks_to_expire(adapter: Adapt
     let mine = token("mine");
     let theirs = token("theirs");
     let acquired_at = Instant::now();
-    for (node, name) in [(&trusting, &given), (&quarantining, &kept)] {
+    // The first lock outlasts the test, so it can't become free by expiring.
+    let hour = ttl(3_600_000);
+    for (node, name, ttl) in [(&trusting, &given, hour), (&quarantining, &kept, max_ttl)] {
         assert_eventually(TEST_TIMEOUT, async || {
-            node.acquire(name, &mine, max_ttl).await.is_ok()
+            node.acquire(name, &mine, ttl).await.is_ok()
         })
         .await;
     }
@@ -380,11 +382,12 @@ async fn quarantine_after_failover_waits_for_lost_locks_to_expire(adapter: Adapt
     let mut deployment = deployment.await.unwrap();
     assert!(deployment.servers()[1].port() == deployment.master().unwrap().port());
 
-    let granted = async || {
-        matches!(
-            trusting.acquire(&given, &theirs, max_ttl).await,
-            Ok(Vote::Granted { .. })
-        )
+    let granted = async || match trusting.acquire(&given, &theirs, max_ttl).await {
+        Ok(vote) => vote == Vote::granted(),
+        Err(error) => {
+            assert_ne!(error.kind(), FailureKind::Quarantined);
+            false
+        }
     };
     assert_eventually(TEST_TIMEOUT, granted).await;
     let mut quarantined = 0;
