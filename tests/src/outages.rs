@@ -60,7 +60,7 @@ pub enum Outage {
     Replica,
     /// The server is demoted to a replica, and its address now points to the new master.
     Failover,
-    /// A new client connects over a high-latency link.
+    /// A new client connects over a high-latency link, which can take longer than the node timeout.
     HighLatency,
     /// The connection is closed while idle. The next request must still succeed.
     ClosedWhileIdle,
@@ -208,6 +208,8 @@ where
     let outage = harness.outage;
     let tasks = harness::tasks();
     if outage == Outage::HighLatency {
+        let node = connect(harness.url.clone()).await?;
+        scenarios::first_lock_with_slow_handshake(&harness, node).await?;
         scenarios::first_lock_with_high_latency(&harness, &connect).await?;
     }
     let node = connect(harness.url.clone()).await?;

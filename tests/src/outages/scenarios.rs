@@ -207,6 +207,34 @@ async fn late_request<S: InstrumentedServer>(
     harness.check_recovery(node).await
 }
 
+/// Checks that the time a new node takes to connect doesn't count against the node timeout.
+pub(super) async fn first_lock_with_slow_handshake(
+    harness: &Harness<impl InstrumentedServer>,
+    node: Arc<dyn LockNode>,
+) -> Result<(), BoxError> {
+    let node_timeout = Duration::from_millis(250);
+    let handshake_delay = 2 * node_timeout;
+    let builder = Redlock::builder().node(node).node_timeout(node_timeout);
+    let redlock = builder.build()?;
+
+    let start = Instant::now();
+    harness.proxy.set(Direction::Requests, Flow::Hold);
+    let resume = async {
+        sleep(handshake_delay).await;
+        harness.proxy.set(Direction::Requests, Flow::Pass);
+    };
+    let acquire = async { (redlock.lock("first").try_acquire().await, start.elapsed()) };
+    let ((), (result, elapsed)) = future::join(resume, acquire).await;
+    match result {
+        Ok(Some(guard)) => drop(guard),
+        // On a loaded machine, the request itself can use up the whole node timeout.
+        Err(_) if elapsed >= handshake_delay + node_timeout => {}
+        other => return Err(format!("gave up after only {elapsed:?}: {other:?}").into()),
+    }
+    with_timeout(redlock.flush(FLUSH_TIMEOUT)).await?;
+    Ok(())
+}
+
 /// Checks that a new client with default settings can acquire its first lock over a high-latency
 /// link.
 pub(super) async fn first_lock_with_high_latency<C, F>(
