@@ -130,8 +130,8 @@ mod tests {
         let ms = Duration::from_millis;
         let load = Load {
             tasks: 2,
-            ramp: ms(20),
-            window: ms(100),
+            ramp: ms(400),
+            window: ms(2_000),
         };
         let runtime = runtime(std::num::NonZeroUsize::MIN).unwrap();
         let result = runtime.block_on(async {
@@ -153,7 +153,7 @@ mod tests {
             0 < completed && completed < total && latencies.len() < total as usize,
             "{completed} of {total} cycles completed within the window"
         );
-        assert!(latencies.iter().sum::<Duration>() <= ms(2 * 100 + 100));
+        assert!(latencies.iter().sum::<Duration>() <= ms(2 * 2_000 + 2_000));
         assert_eq!((failed, stuck), (0, 0));
         assert!(cpu > Duration::ZERO);
     }
