@@ -34,7 +34,7 @@ jobs:
       # Used to install Kubernetes and additional server versions.
       - uses: mamba-org/setup-micromamba@v3
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      # Without nextest, the script would also run the long simulations in an unoptimized build.
+      # Speeds up the slow tests.
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest
@@ -127,5 +127,6 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: sudo apt-get update && sudo apt-get install --yes redis-server postgresql
       - run: scripts/verify
       - run: scripts/mutants
