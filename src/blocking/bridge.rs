@@ -195,6 +195,36 @@ mod tests {
     }
 
     #[test]
+    fn forked_child_cannot_end_parent_leadership() {
+        let nodes = MemoryNode::cluster(3);
+        let redlock = crate::blocking::Redlock {
+            bridge: Arc::new(start(&nodes)),
+        };
+        let original = redlock.bridge.redlock.clone();
+        let [one, other] = ["one", "other"].map(|name| redlock.leader(name).spawn().unwrap());
+        let terms = [&one, &other].map(|leadership| leadership.elected(MINUTE).unwrap().unwrap());
+        fork(&redlock.bridge);
+
+        one.step_down(&terms[0]);
+        assert!(one.term().is_some(), "the parent stepped down");
+        drop(one);
+        assert!(is_fork_error(&other.resign().unwrap_err()));
+        assert!(redlock.bridge.runtime.block_on(original.flush(MINUTE)));
+        assert_eq!(count_keys(&nodes), 6, "the parent's locks were released");
+    }
+
+    /// The nodes own connections that the parent is still using.
+    #[test]
+    fn forked_child_does_not_drop_parent_nodes() {
+        let node = Arc::new(MemoryNode::named("a"));
+        let weak = Arc::downgrade(&node);
+        let bridge = Bridge::start(Redlock::builder().node(node)).unwrap();
+        fork(&bridge);
+        drop(bridge);
+        assert!(weak.upgrade().is_some());
+    }
+
+    #[test]
     fn fork_during_get_or_compute_does_not_release_parent_lock() {
         let nodes = MemoryNode::cluster(3);
         let redlock = crate::blocking::Redlock {
