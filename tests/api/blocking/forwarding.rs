@@ -1,14 +1,31 @@
 //! Verifies, on in-memory nodes, that blocking methods forward their arguments to the async API and
 //! return its results. The async API itself is covered by the `lock` and `recipes` modules.
 
-use std::{thread, time::Duration};
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
 
+use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind};
 use redlocks::{
-    Error, LossReason, Renewal, Retry,
+    Error, LossReason, Renewal, Retry, blocking,
     node::{Resource, Token},
 };
 
 use super::support::{LONG, MS, Nodes, SECOND};
+
+#[test]
+fn nodes_can_be_listed_and_checked() {
+    let nodes = Nodes::new();
+    let builder = nodes.builder().ttl(LONG).retry(Retry::none());
+    let redlock = blocking::Redlock::new(builder).unwrap();
+    assert_eq!(redlock.nodes().collect::<Vec<_>>(), ["a", "b", "c"]);
+    nodes.node(0).crash();
+    assert_eq!(redlock.check().unwrap().granted(), 2);
+    nodes.node(1).crash();
+    let error = redlock.check().unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+}
 
 #[test]
 fn lock_can_be_acquired_extended_and_released() {
@@ -77,6 +94,37 @@ fn no_quorum_is_reported_as_unavailable() {
 }
 
 #[test]
+fn acquire_respects_retry_policy() {
+    let node = FaultyNode::new(MemoryNode::named("a"));
+    node.script(RequestKind::Acquire, [Fault::DropRequest; 2]);
+    let builder = redlocks::Redlock::builder().node(node).ttl(LONG);
+    let lock = blocking::Redlock::new(builder).unwrap().lock_options("r");
+    let error = lock.clone().retry(Retry::none()).acquire().unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert!(lock.retry(Retry::fixed(MS)).acquire().unwrap().is_valid());
+}
+
+#[test]
+fn waiter_without_queue_takes_no_ticket() {
+    let nodes = Nodes::new();
+    let guard = nodes.redlock_with_long_ttl().lock("r").unwrap();
+    let node = nodes.node(0);
+    node.reset_calls();
+    let lock = nodes.redlock_with_long_ttl().lock_options("r");
+    let waiter = thread::spawn(|| lock.without_queue().timeout(LONG).acquire());
+
+    // A waiter would normally join the queue on its second attempt.
+    let start = Instant::now();
+    while node.calls().acquire < 2 {
+        assert!(start.elapsed() < LONG, "the waiter never retried");
+        thread::sleep(MS);
+    }
+    assert_eq!(node.queue(guard.resource()), []);
+    drop(guard);
+    assert!(waiter.join().unwrap().unwrap().is_valid());
+}
+
+#[test]
 fn invalid_settings_are_rejected_before_any_request() {
     let nodes = Nodes::new();
     let redlock = nodes.redlock();
@@ -124,6 +172,31 @@ fn lease_can_be_extended_adopted_and_released() {
     assert!(guard.remaining() > LONG);
     assert!(redlock.release(&guard.into_lease()).unwrap().is_released());
     assert_eq!(nodes.count_keys("r"), 0);
+}
+
+#[test]
+fn fenced_guard_can_be_released_or_turned_into_a_lease() {
+    let nodes = Nodes::new();
+    let redlock = nodes.redlock_with_long_ttl();
+    let lock = redlock.lock_options("r").fenced();
+    let first = lock.acquire().unwrap();
+    let first_fence = first.fence();
+    assert!(first.release().unwrap().is_released());
+    assert_eq!(nodes.count_keys("r"), 0);
+
+    let second = lock.acquire().unwrap();
+    let second_fence = second.fence();
+    assert!(second_fence > first_fence);
+    assert_eq!(second.into_lease().fence(), Some(second_fence));
+    assert!(redlock.flush(LONG).unwrap());
+    assert_eq!(nodes.count_keys("r"), 3);
+}
+
+#[test]
+fn multi_lock_holds_every_resource() {
+    let nodes = Nodes::new();
+    let _guard = nodes.redlock_with_long_ttl().lock_all(["a", "b"]).unwrap();
+    assert_eq!((nodes.count_keys("a"), nodes.count_keys("b")), (3, 3));
 }
 
 #[test]
@@ -269,6 +342,14 @@ fn leader_is_reelected_after_step_down() {
 }
 
 #[test]
+fn election_rejects_zero_progress_timeout() {
+    let election = Nodes::new().redlock().leader("l");
+    let leadership = election.progress_timeout(Duration::ZERO).spawn().unwrap();
+    let error = leadership.elected(LONG).unwrap_err();
+    assert!(matches!(error, Error::Config(_)), "{error}");
+}
+
+#[test]
 fn reentrant_while_held_reports_a_loss_during_or_before_its_body() {
     let redlock = Nodes::new().redlock();
     let owner = redlock.lock_options("r").ttl(LONG).reentrant();
@@ -281,9 +362,63 @@ fn reentrant_while_held_reports_a_loss_during_or_before_its_body() {
 }
 
 #[test]
+fn job_runs_once_per_tick_under_the_configured_lock() {
+    let redlock = Nodes::new().redlock_with_long_ttl();
+    for job in [
+        redlock.once("job", 1, 10 * LONG),
+        redlock.once("job", 2, 10 * LONG),
+        redlock.once_per_tick("job", 10 * LONG),
+    ] {
+        let job = job.configure_lock(|lock| lock.owner("me"));
+        let run = || job.run(|guard| assert_eq!(guard.owner(), Some("me")));
+        assert_eq!(run().unwrap(), Some(()));
+        assert_eq!(run().unwrap(), None);
+    }
+}
+
+#[test]
+fn failed_job_runs_again_unless_marked_done_on_error() {
+    let redlock = Nodes::new().redlock_with_long_ttl();
+    let job = redlock.once("job", 1, 10 * LONG);
+    let fail = |_: &_| Err::<(), _>(anyhow::anyhow!("out of paper"));
+    for job in [job.clone(), job.clone().mark_done_on_error()] {
+        assert_eq!(job.run(fail).unwrap_err().to_string(), "out of paper");
+    }
+    assert_eq!(job.run(fail).unwrap(), None);
+}
+
+#[test]
+fn semaphore_grants_exactly_its_permits() {
+    let semaphore = Nodes::new().redlock_with_long_ttl().semaphore("s", 4);
+    let mut permits = vec![semaphore.try_acquire().unwrap().unwrap()];
+    permits.push(semaphore.acquire().unwrap());
+    permits.extend(semaphore.acquire_many(2).unwrap());
+    assert_eq!(permits.len(), 4);
+    assert!(semaphore.try_acquire().unwrap().is_none());
+}
+
+#[test]
+fn rw_lock_admits_multiple_readers_or_one_writer() {
+    let new_lock = || Nodes::new().redlock_with_long_ttl().rw_lock("r");
+
+    let lock = new_lock();
+    let _first = lock.read().unwrap();
+    let _second = lock.try_read().unwrap().unwrap();
+    assert!(lock.try_write().unwrap().is_none());
+
+    let lock = new_lock();
+    let _writer = lock.write().unwrap();
+    assert!(lock.try_read().unwrap().is_none());
+
+    let lock = new_lock();
+    let _writer = lock.try_write().unwrap().unwrap();
+    assert!(lock.try_read().unwrap().is_none());
+}
+
+#[test]
 fn semaphore_and_rw_lock_timeouts_override_the_builder() {
     let builder = Nodes::new().builder().ttl(LONG).timeout(LONG / 4);
-    let redlock = redlocks::blocking::Redlock::new(builder).unwrap();
+    let redlock = blocking::Redlock::new(builder).unwrap();
     let semaphore = redlock.semaphore("r", 1);
     let rw_lock = redlock.rw_lock("r");
     let _held = [semaphore.acquire().unwrap(), rw_lock.write().unwrap()];

@@ -25,6 +25,19 @@ fn run_releases_the_lock() {
 }
 
 #[test]
+fn try_run_only_runs_its_body_if_the_lock_is_free() {
+    let nodes = Nodes::new();
+    let lock = nodes.redlock_with_long_ttl().lock_options("r");
+    let count_keys = |_: &_| Ok::<_, Error>(nodes.count_keys("r"));
+    assert_eq!(lock.try_run(count_keys).unwrap(), Some(3));
+    assert_eq!(nodes.count_keys("r"), 0);
+
+    let _guard = lock.acquire().unwrap();
+    let skipped = lock.try_run(|_| -> Result<(), Error> { panic!("ran without the lock") });
+    assert_eq!(skipped.unwrap(), None);
+}
+
+#[test]
 fn run_returns_an_error_if_the_lock_expires() {
     let redlock = Nodes::new().redlock();
     let lock = redlock
@@ -51,6 +64,36 @@ fn run_returns_an_error_if_the_lock_expires() {
             .release()
             .unwrap()
             .is_released()
+    );
+}
+
+#[test]
+fn run_reports_a_loss_that_only_the_release_detects() {
+    let nodes = Nodes::new();
+    let lock = nodes.redlock_with_long_ttl().lock_options("r");
+    let result = lock.run(|guard| {
+        nodes.wipe_majority();
+        assert!(guard.is_valid());
+    });
+    assert!(matches!(result, Err(Error::Lost { .. })), "{result:?}");
+}
+
+#[test]
+fn run_returns_the_body_error_unless_the_lock_was_lost() {
+    let redlock = Nodes::new().redlock_with_long_ttl();
+    let lock = redlock.lock_options("r");
+    let fail = || Err::<(), _>(anyhow::anyhow!("out of paper"));
+    let error = lock.run(|_| fail()).unwrap_err();
+    assert_eq!(error.to_string(), "out of paper");
+
+    let result = lock.run(|_| {
+        drop(redlock.reset("r").unwrap());
+        fail()
+    });
+    let error = result.unwrap_err();
+    assert!(
+        matches!(error.downcast_ref(), Some(Error::Lost { .. })),
+        "{error}"
     );
 }
 

@@ -27,6 +27,11 @@ impl Nodes {
         blocking::Redlock::new(self.builder()).unwrap()
     }
 
+    /// Returns a client whose locks neither expire nor need renewal during a test.
+    pub(crate) fn redlock_with_long_ttl(&self) -> blocking::Redlock {
+        blocking::Redlock::new(self.builder().ttl(10 * LONG)).unwrap()
+    }
+
     pub(crate) fn node(&self, index: usize) -> &MemoryNode {
         &self.0[index]
     }

@@ -62,6 +62,47 @@ fn dropping_a_guard_waits_for_the_release() {
     );
 }
 
+/// Creates a client for a single node, whose releases are slow enough to outlast a call that
+/// doesn't wait for them.
+fn with_slow_releases() -> (Nodes, Redlock) {
+    let nodes = Nodes::new();
+    let node = FaultyNode::new(nodes.node(0).clone());
+    node.set_rule(|operation, _| match operation {
+        RequestKind::Release => Fault::DelayRequest(50 * MS),
+        _ => Fault::None,
+    });
+    let builder = redlocks::Redlock::builder()
+        .ttl(LONG)
+        .node_timeout(LONG / 4);
+    (nodes, Redlock::new(builder.node(node)).unwrap())
+}
+
+#[test]
+fn dropping_any_kind_of_guard_waits_for_a_slow_release() {
+    let (nodes, redlock) = with_slow_releases();
+    let lock = redlock.lock_options("r");
+    let plain = lock.acquire().unwrap();
+    assert_drop_waits(&nodes, || drop(plain));
+    let reentrant = lock.reentrant().acquire().unwrap();
+    assert_drop_waits(&nodes, || drop(reentrant));
+    let fenced = lock.fenced().acquire().unwrap();
+    assert_drop_waits(&nodes, || drop(fenced));
+}
+
+#[test]
+fn resigning_or_dropping_leadership_waits_for_a_slow_release() {
+    let (nodes, redlock) = with_slow_releases();
+    let elect = || {
+        let leadership = redlock.leader("r").spawn().unwrap();
+        assert!(leadership.elected(LONG).unwrap().is_some());
+        leadership
+    };
+    elect().resign().unwrap();
+    assert_eq!(nodes.count_keys("r"), 0);
+    let leadership = elect();
+    assert_drop_waits(&nodes, || drop(leadership));
+}
+
 #[test]
 fn guard_can_outlive_redlock_and_drop_on_another_thread() {
     let nodes = Nodes::new();
