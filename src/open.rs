@@ -201,5 +201,8 @@ mod tests {
             split("postgres://a,b/shop,redis://:x,y@c,redis://d"),
             ["postgres://a,b/shop", "redis://:x,y@c", "redis://d"]
         );
+        // A scheme can't start with a digit.
+        let url = "postgres://a/shop?password=x,1://y";
+        assert_eq!(split(url), [url]);
     }
 }

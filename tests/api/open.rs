@@ -53,6 +53,7 @@ fn unknown_scheme_error_lists_supported_schemes() {
     for url in [
         "postgress://app:secret@db/shop",
         "redis-clusters://:secret@a",
+        "mysql-cluster://app:secret@db/shop",
         "app:secret://@db",
         "secret",
     ] {
@@ -74,6 +75,16 @@ fn scheme_aliases_are_accepted() {
     assert_nodes!(1: "postgresql://app@a/shop", "mariadb://app@a/shop");
     #[cfg(unix)]
     assert_nodes!(1: "unix:///a", "redis+unix:///a", "valkey+unix:///a");
+}
+
+#[test]
+fn redis_crate_is_preferred_when_fred_is_also_enabled() {
+    let redlock = redlocks::open("redis://a").unwrap();
+    assert!(
+        redlock
+            .single_node::<redlocks::redis_rs::RedisNode>()
+            .is_some()
+    );
 }
 
 #[test]
