@@ -23,6 +23,7 @@ use redlocks_tests::{
 use tokio::{sync::watch, time::timeout};
 
 use super::support::{cluster_url, has_subscriber, redlock, sentinel_url};
+use crate::support::cluster::name_on;
 
 /// A credentials provider that supplies the `app` user's current password to either client library.
 #[derive(Clone, Debug)]
@@ -142,7 +143,8 @@ each_adapter!(
     worker_threads = 2
 );
 async fn lock_survives_password_rotation_in_cluster(adapter: Adapter) {
-    let cluster = Cluster::with(3, &with_user()).unwrap();
+    // Protect the default user, so that a connection only works with the provider's credentials.
+    let cluster = Cluster::with(3, &with_user().password("admin")).unwrap();
     let masters: Vec<_> = cluster.iter().collect();
     assert_lock_survives(adapter, &cluster_url(&cluster), &masters, Passwords::new()).await;
 }
@@ -181,6 +183,27 @@ async fn assert_lock_survives(
         .unwrap()
         .release()
         .await;
+}
+
+#[tokio::test]
+#[ignore = "cluster"]
+async fn node_with_credentials_provider_finds_cluster_after_seed_fails() {
+    let options = with_user()
+        .password("admin")
+        .args(["--cluster-require-full-coverage", "no"]);
+    let mut cluster = Cluster::with(3, &options).unwrap();
+    let name = Resource::new(name_on(&cluster, 1)).unwrap();
+    let url = format!("redis-cluster://127.0.0.1:{}", cluster[0].port());
+    let node = open(Adapter::REDIS_RS, &url, &Passwords::new());
+    node.check().await.unwrap();
+
+    cluster[0].kill();
+    // A relabeled node keeps the list of known masters but opens a new connection.
+    let node = node.with_label("new");
+    wait_until("the node has found another master", async || {
+        node.inspect(&name).await.is_ok()
+    })
+    .await;
 }
 
 each_adapter!(
