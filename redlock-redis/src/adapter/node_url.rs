@@ -240,6 +240,10 @@ mod tests {
                 "redis-cluster://h?sentinelServiceName=m",
                 UrlProblem::TopologyQuery,
             ),
+            (
+                "redis-sentinel://h?sentinelServiceName=m&db=1",
+                UrlProblem::TopologyQuery,
+            ),
             ("rediss-cluster://h#insecure", UrlProblem::Insecure),
             ("redis-sentinel://h", UrlProblem::MissingServiceName),
             (

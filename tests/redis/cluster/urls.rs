@@ -1,7 +1,12 @@
 //! Verifies cluster URLs, and the errors for the wrong kind of URL, against a real Redis Cluster.
 
 use futures::TryStreamExt;
-use redlocks::node::FailureKind;
+use redlocks::{
+    adapter::{FromUrl, NodeUrl, UrlProblem},
+    fred::FredConnection,
+    node::FailureKind,
+    redis_rs::RedisConnection,
+};
 use redlocks_tests::{
     Adapter,
     adapter::TEST_TIMEOUT,
@@ -84,6 +89,14 @@ async fn standalone_url_for_cluster_fails_for_every_resource(adapter: Adapter) {
             "{error}"
         );
     }
+}
+
+#[test]
+fn cluster_without_seeds_is_rejected() {
+    let url = NodeUrl::Cluster(Vec::new());
+    let missing = Some(UrlProblem::Missing.into());
+    assert_eq!(RedisConnection::connector(&url).err(), missing);
+    assert_eq!(FredConnection::connector(&url).err(), missing);
 }
 
 each_adapter!(cluster_mode_proxy_is_accepted_if_it_serves_all_slots);

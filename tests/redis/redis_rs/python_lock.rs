@@ -9,7 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_core::{Capability, FailureKind, KeyState, LockNode, Redlock, Refusal, Vote};
+use redlock_core::{
+    Capability, FailureKind, KeyState, LockNode, Redlock, Refusal, ResourceSet, Vote,
+};
 use redlock_testkit::NodeExt;
 use redlocks::redis_rs::PythonLockNode;
 use redlocks_tests::{
@@ -89,6 +91,25 @@ async fn key_is_prefixed_and_stores_token() {
     assert_eq!(server.calls("set").unwrap(), 1);
     let scripts = server.calls("eval").unwrap() + server.calls("evalsha").unwrap();
     assert_eq!(scripts, 2, "only the connection checks should run scripts");
+}
+
+#[tokio::test]
+async fn multi_lock_is_unsupported() {
+    let server = Server::start().unwrap();
+    let node = node(&server);
+    let both = ResourceSet::new(["a", "b"].map(resource)).unwrap();
+    let vote = node.acquire(&both, &token("mine"), ttl(HOUR)).await;
+    assert_eq!(vote.unwrap_err().kind(), FailureKind::Unsupported);
+    assert_eq!(server.keys().unwrap(), [""; 0]);
+}
+
+#[tokio::test]
+async fn cluster_is_unsupported() {
+    let node = open("redis-cluster://127.0.0.1:1");
+    let vote = node
+        .acquire(&resource("r"), &token("mine"), ttl(HOUR))
+        .await;
+    assert_eq!(vote.unwrap_err().kind(), FailureKind::Unsupported);
 }
 
 #[tokio::test]
