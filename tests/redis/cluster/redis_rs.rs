@@ -5,7 +5,7 @@ use std::{collections::HashSet, time::Duration};
 
 use futures::StreamExt;
 use redis::cluster::ClusterClient;
-use redlock_core::{Delivery, FailureKind, KeyState, LockNode, RestartPolicy, Vote};
+use redlock_core::{Capability, Delivery, FailureKind, KeyState, LockNode, RestartPolicy, Vote};
 use redlock_testkit::NodeExt;
 use redlocks::{adapter::Durability, redis_rs::RedisNode};
 use redlocks_tests::{
@@ -127,6 +127,15 @@ async fn dead_master_affects_only_its_own_resources() {
     // The server takes two seconds to rejoin the cluster.
     cluster.wait_until_ok().unwrap();
     assert_eventually(RECOVERY_TIMEOUT, || grants_lock_on(&node, &lost)).await;
+}
+
+/// A cluster client may resend a release that has already succeeded, so a refusal doesn't prove
+/// that the lock was lost.
+#[test]
+fn cluster_does_not_promise_at_most_once_delivery() {
+    let info = |url| RedisNode::open(url).unwrap().info();
+    assert!(info("redis://h").supports(Capability::AtMostOnce));
+    assert!(!info("redis-cluster://h").supports(Capability::AtMostOnce));
 }
 
 /// A redirection to a dead master is reported as `Delivery::Unknown`. When a master dies, the

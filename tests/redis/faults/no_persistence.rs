@@ -3,7 +3,7 @@
 
 use std::{
     sync::{Arc, Mutex},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use redlock_core::{LockNode, Observer, Redlock, RestartPolicy, Ttl, Warning};
@@ -99,11 +99,17 @@ async fn volatile_server_restart_triggers_warning(adapter: Adapter) {
     .await;
     lock_with_retries(&redlock).await;
     assert_eq!(log.warnings(), Vec::<String>::new());
+    let restarted_at = Instant::now();
     server.restart().unwrap();
     assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     lock_with_retries(&redlock).await;
+    let uptime = node.info().volatile_uptime().unwrap();
+    assert!(
+        uptime <= restarted_at.elapsed(),
+        "the restart should reset the uptime, got {uptime:?}"
+    );
     // On a loaded machine, the uptime may already exceed the TTL.
-    if node.info().volatile_uptime().unwrap() < Duration::from_secs(2) {
+    if uptime < Duration::from_secs(2) {
         assert_eq!(log.warnings().len(), 1);
     }
 }

@@ -126,6 +126,18 @@ async fn subscribing_to_busy_server_is_a_transient_error(adapter: Adapter) {
     assert_eventually(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
 }
 
+each_adapter!(resp3 subscribing_when_out_of_memory_is_a_transient_error);
+/// The server accepts `SUBSCRIBE` but can't store the subscriber flag, without which a release
+/// might not notify the subscriber.
+async fn subscribing_when_out_of_memory_is_a_transient_error(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    server.fill_memory().unwrap();
+    assert_transient_subscribe_error(&node).await;
+    server.free_memory().unwrap();
+    drop(subscribe(&node, "r").await.unwrap());
+}
+
 each_adapter!(resp3 subscribing_at_maxclients_is_a_transient_error);
 async fn subscribing_at_maxclients_is_a_transient_error(adapter: Adapter) {
     let server = Server::start().unwrap();
