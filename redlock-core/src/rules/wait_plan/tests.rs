@@ -218,3 +218,20 @@ fn split_vote_backoff_doubles_and_notifications_only_shorten_the_first() {
         );
     }
 }
+
+#[test]
+fn repeated_split_vote_keeps_its_backoff_without_a_reserved_majority() {
+    for (ticket, notifying_nodes) in [(Some(ticket(5)), 1), (None, 3)] {
+        let context = WaitContext {
+            ticket,
+            split_votes: 3,
+            random: u32::MAX,
+            ..context()
+        };
+        let mut plan = plan(&[held_by(A, 3000), held_by(B, 3000), FAILED], context);
+        for node in 0..notifying_nodes {
+            plan.on_notification(node, Notification { next: ticket }, at(1));
+        }
+        assert_eq!(plan.due(), at(16), "{ticket:?}");
+    }
+}
