@@ -27,6 +27,7 @@ mod resets;
 mod run;
 mod runtimes;
 mod subscriptions;
+mod tickets;
 mod transient_errors;
 mod waiting;
 mod warnings;

@@ -1,6 +1,8 @@
 //! Verifies, against in-memory nodes, that resources locked with `lock_all` are acquired, renewed,
 //! lost and released together.
 
+use std::sync::Arc;
+
 use futures::FutureExt;
 use redlock_testkit::{Fault, MemoryNode, RequestKind};
 use redlocks::{
@@ -10,6 +12,7 @@ use redlocks::{
 use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, sleep};
 
+use super::event_log::EventLog;
 use crate::support::{MS, Nodes, SECOND, VALIDITY};
 
 fn names(guard: &redlocks::Guard) -> Vec<&str> {
@@ -233,6 +236,30 @@ async fn renewal_restores_resource_lost_on_one_node() {
     assert_eq!(guard.spare_nodes(), 0);
     guard.release().await;
     nodes.assert_clean(&redlock).await;
+}
+
+/// Under contention, the resources might never all be free on a node at the same time.
+#[tokio::test(start_paused = true)]
+async fn holder_without_quorum_restores_resources_one_at_a_time() {
+    for (taken, free) in [("x", "y"), ("y", "x")] {
+        let nodes = Nodes::new(3);
+        let events = Arc::new(EventLog::default());
+        let builder = nodes.builder().ttl(SECOND).renewal(Renewal::off());
+        let redlock = builder.observer(Arc::clone(&events)).build().unwrap();
+        nodes.occupy([2], taken, 60 * SECOND).await;
+        let guard = redlock.lock_all(["x", "y"]).await.unwrap();
+        nodes.memory(0).crash();
+        guard.extend(SECOND).await.unwrap_err();
+        sleep(MS).await;
+        assert_eq!(nodes.tokens(free)[2].as_ref(), Some(guard.token()));
+        assert_eq!(events.count("restored"), 0, "{taken} is still missing");
+
+        nodes.vacate([2], taken).await;
+        guard.extend(SECOND).await.unwrap_err();
+        sleep(MS).await;
+        assert_eq!(events.count("restored"), 1);
+        guard.extend(SECOND).await.unwrap();
+    }
 }
 
 #[tokio::test(start_paused = true)]
