@@ -1,4 +1,4 @@
-//! Tests subscriptions that close unexpectedly or outlive their runtime, against in-memory nodes.
+//! Tests subscriptions that fail, close or outlive their runtime, against in-memory nodes.
 
 use std::sync::{
     Arc,
@@ -10,7 +10,7 @@ use futures::{
     FutureExt, StreamExt,
     stream::{self, BoxStream},
 };
-use redlock_testkit::{MemoryNode, NodeExt};
+use redlock_testkit::{Fault, MemoryNode, NodeExt, RequestKind};
 use redlocks::{
     Redlock, Renewal, Retry,
     node::{
@@ -18,9 +18,9 @@ use redlocks::{
         Resource, SubscribeRequest, Token, Ttl,
     },
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use crate::support::{MS, SECOND};
+use crate::support::{MS, Nodes, SECOND};
 
 /// Subscriptions can outlive the runtime that created them. The next waiter inherits the previous
 /// waiter's subscriptions, including their timers.
@@ -146,4 +146,89 @@ async fn closed_subscriptions_are_retried_with_backoff() {
     assert!(subscribed <= 30, "{subscribed} subscriptions in a minute");
     let attempts = node.calls().acquire;
     assert!(attempts <= 200, "{attempts} attempts in a minute");
+}
+
+/// Starts a waiter that only polls once an hour, behind a holder that outlasts the test.
+async fn spawn_waiter(nodes: &Nodes) {
+    let hour = 3600 * SECOND;
+    nodes.occupy([0], "r", hour).await;
+    nodes.memory(0).reset_calls();
+    let retry = Retry::fixed(hour).jitter(0.0).unwrap();
+    tokio::spawn(nodes.redlock().lock("r").retry(retry).into_future());
+}
+
+fn is_subscribed(nodes: &Nodes) -> bool {
+    nodes
+        .memory(0)
+        .subscription_count(&Resource::new("r").unwrap())
+        > 0
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_resubscribes_within_thirty_seconds_after_a_long_failure() {
+    let nodes = Nodes::new(1);
+    nodes.0[0].set_rule(|kind, _| match kind {
+        RequestKind::Subscribe => Fault::DropRequest,
+        _ => Fault::None,
+    });
+    spawn_waiter(&nodes).await;
+    sleep(30 * 60 * SECOND).await;
+    assert_eq!(
+        nodes.memory(0).calls().acquire,
+        1,
+        "failed subscriptions must not trigger attempts"
+    );
+    nodes.0[0].heal();
+    sleep(30 * SECOND).await;
+    assert!(is_subscribed(&nodes));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stable_subscription_resets_the_backoff() {
+    let nodes = Nodes::new(1);
+    nodes.0[0].script(RequestKind::Subscribe, [Fault::DropRequest; 5]);
+    spawn_waiter(&nodes).await;
+    sleep(2 * SECOND).await;
+    assert!(
+        is_subscribed(&nodes),
+        "transient errors should be retried promptly"
+    );
+    nodes.memory(0).close_subscriptions();
+    sleep(25 * MS).await;
+    assert!(is_subscribed(&nodes));
+}
+
+#[tokio::test(start_paused = true)]
+async fn forbidden_subscription_is_retried_after_the_maximum_backoff() {
+    let nodes = Nodes::new(1);
+    nodes.memory(0).forbid_notifications();
+    spawn_waiter(&nodes).await;
+    sleep(MS).await;
+    nodes.memory(0).allow_notifications();
+    sleep(14 * SECOND).await;
+    assert!(!is_subscribed(&nodes));
+    sleep(16 * SECOND).await;
+    assert!(is_subscribed(&nodes));
+}
+
+#[tokio::test(start_paused = true)]
+async fn forbidden_subscription_does_not_delay_retry_at_expiry() {
+    let nodes = Nodes::new(1);
+    nodes.memory(0).forbid_notifications();
+    nodes.occupy([0], "r", 10 * MS).await;
+    let lock = nodes.redlock().lock("r").retry(Retry::fixed(SECOND));
+    let start = Instant::now();
+    drop(lock.await.unwrap());
+    assert_eq!(start.elapsed(), 11 * MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unresponsive_subscription_does_not_extend_the_retry_delay() {
+    let nodes = Nodes::new(1);
+    nodes.script(0, RequestKind::Acquire, Fault::Refuse);
+    nodes.script(0, RequestKind::Subscribe, Fault::Hang);
+    let retry = Retry::fixed(10 * MS).jitter(0.0).unwrap();
+    let start = Instant::now();
+    drop(nodes.redlock().lock("r").retry(retry).await.unwrap());
+    assert_eq!(start.elapsed(), 10 * MS);
 }
