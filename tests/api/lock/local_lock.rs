@@ -10,7 +10,7 @@ use futures::{
 use redlock_testkit::{Fault, MemoryNode, RequestKind};
 use redlocks::{
     Error, Redlock, Renewal, Retry,
-    node::{Delivery, FailureKind},
+    node::{Capability, Delivery, FailureKind},
     runtime::{Moment, NoRuntime, Runtime, TokioRuntime},
 };
 use tokio::time::{Instant, sleep};
@@ -43,6 +43,34 @@ async fn queued_waiters_report_no_quorum_not_contention() {
     for error in join_all(tasks).await {
         assert!(matches!(error, Error::Unavailable(_)), "{error}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn contention_does_not_count_toward_queued_waiters_retry_limit() {
+    let nodes = Nodes::new(1);
+    nodes.occupy([0], "r", 5 * SECOND).await;
+    let lock = nodes.redlock().lock("r").retry(Retry::none());
+    let acquire = async || drop(lock.clone().await.unwrap());
+    futures::join!(acquire(), acquire());
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_waiter_does_not_inherit_fencing_error() {
+    let nodes = Nodes::new(1);
+    let lock = nodes.redlock().lock("r").retry(Retry::none());
+    let guard = lock.clone().fenced().await.unwrap();
+    nodes.memory(0).clear_counter(guard.resource());
+    nodes.memory(0).step_clock_back(48 * 3600 * SECOND);
+    let (fenced, plain, _) = futures::join!(
+        lock.clone().fenced().into_future(),
+        lock.into_future(),
+        guard.release(),
+    );
+    assert!(
+        matches!(fenced, Err(Error::FenceRegression { .. })),
+        "{fenced:?}"
+    );
+    assert!(plain.is_ok(), "{plain:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -254,6 +282,36 @@ async fn next_waiter_does_not_inherit_backoff() {
     sleep(20 * MS).await;
     nodes.vacate(0..3, "r").await;
     drop(second.await.unwrap().unwrap());
+}
+
+/// Tasks with identical settings can resume each other's wait, but not during a retry delay.
+#[tokio::test(start_paused = true)]
+async fn next_waiter_skips_the_rest_of_a_retry_delay() {
+    for fault in [Fault::Refuse, Fault::DropRequest] {
+        let nodes = Nodes::new(1);
+        nodes.memory(0).disable(Capability::Notifications);
+        nodes.script(0, RequestKind::Acquire, fault);
+        let lock = nodes.redlock().lock("r").retry(Retry::fixed(SECOND));
+        let start = Instant::now();
+        let cancelled = tokio::time::timeout(10 * MS, lock.clone());
+        let (first, second) = futures::join!(cancelled, lock.into_future());
+        assert!(first.is_err() && second.is_ok(), "{fault:?}");
+        assert_eq!(start.elapsed(), 10 * MS, "{fault:?}");
+    }
+}
+
+/// If every task started over, none would finish an attempt in an overloaded process.
+#[tokio::test(start_paused = true)]
+async fn next_waiter_inherits_a_retry_that_is_in_flight() {
+    let nodes = Nodes::new(1);
+    nodes.memory(0).disable(Capability::Notifications);
+    nodes.script(0, RequestKind::Acquire, Fault::Refuse);
+    nodes.script(0, RequestKind::Acquire, Fault::DelayReply(40 * MS));
+    let lock = nodes.redlock().lock("r").retry(Retry::fixed(10 * MS));
+    let cancelled = tokio::time::timeout(20 * MS, lock.clone());
+    let (first, second) = futures::join!(cancelled, lock.into_future());
+    assert!(first.is_err() && second.is_ok());
+    assert_eq!(nodes.memory(0).calls().acquire, 1);
 }
 
 /// The waiter must yield, because the holder runs on the same thread.

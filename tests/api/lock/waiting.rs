@@ -230,6 +230,93 @@ async fn waiter_uses_its_full_timeout() {
     waiting.await.unwrap().unwrap().release().await;
 }
 
+/// The final attempt leaves time for the response, even if the node has slowed down a little.
+#[tokio::test(start_paused = true)]
+async fn polling_waiter_makes_a_final_attempt_before_its_timeout() {
+    for (latency, timeout) in [
+        (Duration::ZERO, SECOND),
+        (10 * MS, SECOND),
+        (10 * MS, 40 * MS),
+    ] {
+        let nodes = Nodes::new(1);
+        nodes.memory(0).disable(Capability::Notifications);
+        nodes.occupy([0], "r", 60 * SECOND).await;
+        nodes.script(0, RequestKind::Acquire, Fault::DelayReply(latency));
+        nodes.script(0, RequestKind::Acquire, Fault::DelayReply(latency + MS));
+        let lock = nodes.redlock().lock("r").retry(Retry::fixed(60 * SECOND));
+        let waiter = tokio::spawn(lock.timeout(timeout).into_future());
+        sleep(MS).await;
+        nodes.vacate([0], "r").await;
+        let result = waiter.await.unwrap();
+        assert!(result.is_ok(), "{latency:?} latency: {result:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_reports_contention_while_retry_awaits_admission() {
+    let nodes = Nodes::new(1);
+    nodes.memory(0).disable(Capability::Notifications);
+    nodes.occupy([0], "r", 60 * SECOND).await;
+    let redlock = nodes.builder().build().unwrap();
+    let waiter = tokio::spawn(redlock.lock("r").timeout(SECOND).into_future());
+    sleep(MS).await;
+    // These attempts use up the client's limit on concurrent requests.
+    nodes.memory(0).hang();
+    for index in 0..200 {
+        tokio::spawn(redlock.lock(format!("other:{index}")).into_future());
+    }
+    let error = waiter.await.unwrap().unwrap_err();
+    nodes.memory(0).resume();
+    assert!(error.is_contended(), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_wait_does_not_increase_split_vote_backoff() {
+    let nodes = Nodes::new(3);
+    (0..3).for_each(|node| nodes.memory(node).disable(Capability::Notifications));
+    nodes.occupy(0..3, "r", 60 * SECOND).await;
+    // The backoff is a multiple of the round-trip time.
+    for node in &nodes.0 {
+        node.set_rule(|_, _| Fault::DelayReply(MS));
+    }
+    let retry = Retry::fixed(SECOND).jitter(0.0).unwrap();
+    let waiter = tokio::spawn(nodes.redlock().lock("r").retry(retry).into_future());
+    sleep(10_500 * MS).await;
+
+    // The next poll, in about 500 ms, gets one refusal, one error and one grant.
+    nodes.vacate([1, 2], "r").await;
+    nodes.script(1, RequestKind::Acquire, Fault::DropRequest);
+    let start = Instant::now();
+    drop(waiter.await.unwrap().unwrap());
+    assert!(start.elapsed() < 525 * MS, "{:?}", start.elapsed());
+}
+
+/// An overtaken waiter only overrides its retry policy to catch a reservation. There won't be one
+/// if the holders use another library, or if the node has no queue.
+#[tokio::test(start_paused = true)]
+async fn overtaken_waiter_respects_retry_delay_if_it_expects_no_reservation() {
+    for unsupported in [&[][..], &[Capability::Notifications, Capability::Queue]] {
+        let nodes = Nodes::new(1);
+        let node = nodes.memory(0);
+        for &capability in unsupported {
+            node.disable(capability);
+        }
+        nodes.occupy([0], "r", 60 * SECOND).await;
+        let retry = Retry::fixed(2 * SECOND).jitter(0.0).unwrap();
+        let waiter = tokio::spawn(nodes.redlock().lock("r").retry(retry).into_future());
+        sleep(SECOND).await;
+
+        nodes.vacate([0], "r").await;
+        let resource = Resource::new("r").unwrap();
+        let overtaker = Token::from_bytes("overtaker").unwrap();
+        node.acquire(&resource, &overtaker, Ttl::MAX).await.unwrap();
+        node.reset_calls();
+        sleep(10 * SECOND).await;
+        assert_eq!(node.calls().acquire, 5, "without {unsupported:?}");
+        waiter.abort();
+    }
+}
+
 /// A waiter still gets the lock when competing with other Redlock libraries, which don't send
 /// release notifications.
 #[tokio::test(start_paused = true)]

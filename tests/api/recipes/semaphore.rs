@@ -57,6 +57,33 @@ async fn each_permit_is_a_separate_lock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn waiters_served_together_keep_their_own_settings() {
+    let nodes = Nodes::new(1);
+    let held = process(&nodes, "a")
+        .semaphore("s", 2)
+        .acquire_many(2)
+        .await
+        .unwrap();
+    let semaphore = process(&nodes, "b").semaphore("s", 2);
+    // The latency lets both waiters arrive before either is served.
+    nodes.0[0].set_rule(|_, _| Fault::DelayReply(MS));
+    let ttls = [2 * SECOND, 3 * SECOND];
+    let waiters = ttls.map(|ttl| {
+        tokio::spawn(
+            semaphore
+                .clone()
+                .configure_lock(|lock| lock.ttl(ttl))
+                .acquire(),
+        )
+    });
+    sleep(100 * MS).await;
+    drop(held);
+    for (permit, ttl) in join_all(waiters).await.into_iter().zip(ttls) {
+        assert_eq!(permit.unwrap().unwrap().lease().ttl().get(), ttl);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn finding_free_permits_takes_few_attempts() {
     let nodes = Nodes::new(1);
     let local = process(&nodes, "a");
