@@ -72,6 +72,8 @@ mod tests {
         for number in 1..FenceCache::MAX_RESOURCES {
             fences.record_seen(&resource(number), Fence::new(1));
         }
+        // Updating a known resource doesn't evict anything from the full cache.
+        fences.record_seen(&resource(1), Fence::new(2));
         assert_eq!(fences.get(&resource(0)).last_issued, Fence::new(7));
         fences.record_seen(&resource(FenceCache::MAX_RESOURCES), Fence::new(1));
         assert_eq!(fences.get(&resource(0)).last_issued, Fence::default());

@@ -303,6 +303,7 @@ mod tests {
         assert_eq!(responses.refused(), nodes([1]));
         assert_eq!(responses.failed(), nodes([2]));
         assert_eq!(responses.pending(), nodes([3]));
+        assert_eq!(responses.may_have_key(), nodes([0, 2, 3]));
         assert_eq!(responses.quorum().node_count(), 4);
         assert_eq!(responses.get(2), Some(FAILED));
     }
@@ -315,6 +316,14 @@ mod tests {
         assert!(responses.granted().is_empty());
         responses.record(1, GRANTED);
         assert_eq!(responses.granted().len(), 1);
+    }
+
+    #[test]
+    fn late_response_replaces_timeout() {
+        let mut late = responses(&[NodeResponse::TIMED_OUT; 2]);
+        late.record(0, GRANTED);
+        late.record(1, NOT_HELD);
+        assert_eq!(late, responses(&[GRANTED, NOT_HELD]));
     }
 
     #[test]

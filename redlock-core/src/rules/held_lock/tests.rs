@@ -97,6 +97,15 @@ fn released_or_detached_lock_cannot_be_lost() {
 }
 
 #[test]
+fn lost_lock_stays_lost_when_detached() {
+    let mut lock = held_lock();
+    lock.expire(at(VALIDITY), Duration::ZERO);
+    lock.detach();
+    assert_eq!(lock.end(), Some(LockEnd::Lost(LossReason::Expired)));
+    assert_eq!(lock.on_late_response(2, GRANTED), LateResponse::Release);
+}
+
+#[test]
 fn reset_invalidates_lock_only_on_quorum_loss() {
     for bits in 0_u8..8 {
         let removed: NodeSet = (0..3).filter(|node| bits & (1 << node) != 0).collect();
