@@ -3,7 +3,11 @@
 //! Also covers wakers that panic or drop their task, and renewal under load or across runtimes.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError, mpsc},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+        mpsc,
+    },
     task::{Context, Wake, Waker},
     thread,
     time::Duration,
@@ -74,6 +78,74 @@ async fn release_during_first_poll_of_lost_is_not_missed() {
         runtime.guard.lock().unwrap().is_none(),
         "no timer was created"
     );
+}
+
+/// A runtime that drops a guard when the next task is spawned.
+#[derive(Debug, Default)]
+struct DropsGuardOnSpawn {
+    tokio: TokioRuntime,
+    guard: Mutex<Option<Guard>>,
+}
+
+impl Runtime for DropsGuardOnSpawn {
+    fn now(&self) -> Moment {
+        self.tokio.now()
+    }
+
+    fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()> {
+        self.tokio.sleep_until(deadline)
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
+        let guard = self.guard.lock().unwrap().take();
+        drop(guard);
+        self.tokio.spawn(task)
+    }
+}
+
+/// On a new runtime, `lost` restarts the background task between checking the lock and subscribing
+/// to its end.
+#[test]
+fn release_just_before_lost_subscribes_is_not_missed() {
+    let runtime = Arc::new(DropsGuardOnSpawn::default());
+    let builder = Nodes::new(1).builder().runtime(Arc::clone(&runtime));
+    let lock = builder.ttl(3600 * SECOND).build().unwrap().lock("r");
+    let guard = paused_runtime().block_on(lock.acquire()).unwrap();
+    let loss = guard.loss_signal();
+    *runtime.guard.lock().unwrap() = Some(guard);
+    let result = paused_runtime().block_on(async { loss.lost().now_or_never() });
+    assert_eq!(result, Some(None), "the loss signal missed the release");
+}
+
+/// One thread detaches expired locks while another discovers their loss. Either may win, but the
+/// lease and the loss signal must agree.
+#[tokio::test(start_paused = true)]
+async fn lease_records_loss_that_races_with_into_lease() {
+    let redlock = Nodes::new(1).redlock();
+    let mut guards = Vec::new();
+    for number in 0..5000 {
+        guards.push(redlock.lock(format!("r{number}")).await.unwrap());
+    }
+    sleep(SECOND).await;
+    let signals: Vec<_> = guards.iter().map(Guard::loss_signal).collect();
+    let current = AtomicUsize::new(0);
+    let runtime = tokio::runtime::Handle::current();
+    let mut leases = Vec::new();
+    thread::scope(|scope| {
+        let detaching = scope.spawn(|| {
+            let _inside = runtime.enter();
+            for (index, guard) in guards.into_iter().enumerate() {
+                current.store(index, Ordering::SeqCst);
+                leases.push(guard.into_lease());
+            }
+        });
+        while !detaching.is_finished() {
+            signals[current.load(Ordering::SeqCst)].reason();
+        }
+    });
+    for (lease, signal) in leases.iter().zip(signals) {
+        assert_eq!(lease.loss_reason(), signal.reason());
+    }
 }
 
 /// Detaching a lock with `into_lease` doesn't release it, even if its renewal is still queued
@@ -168,6 +240,29 @@ fn loss_signal_waker_can_drop_its_task_without_deadlock() {
             drop(guard);
         });
     });
+}
+
+#[test]
+fn loss_signal_waker_can_check_the_lock_without_deadlock() {
+    struct CheckingWaker(redlocks::LossSignal, mpsc::Sender<bool>);
+    impl Wake for CheckingWaker {
+        fn wake(self: Arc<Self>) {
+            self.1.send(self.0.is_valid()).unwrap();
+        }
+    }
+    let (is_valid_tx, is_valid_rx) = mpsc::channel();
+    run_with_timeout(30 * SECOND, || {
+        paused_runtime().block_on(async {
+            let guard = Nodes::new(1).redlock().lock("r").await.unwrap();
+            let loss = guard.loss_signal();
+            let waker = Waker::from(Arc::new(CheckingWaker(loss.clone(), is_valid_tx)));
+            let mut lost = loss.lost().boxed();
+            let poll = lost.poll_unpin(&mut Context::from_waker(&waker));
+            assert!(poll.is_pending());
+            drop(guard);
+        });
+    });
+    assert_eq!(is_valid_rx.try_recv(), Ok(false));
 }
 
 #[tokio::test(start_paused = true)]
