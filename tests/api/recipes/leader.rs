@@ -6,7 +6,7 @@ use std::sync::{
     atomic::{AtomicU32, Ordering},
 };
 
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use redlocks::{Error, Redlock, recipes::Term};
 use tokio::{
     sync::oneshot,
@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::process;
-use crate::support::{MS, Nodes, SECOND};
+use crate::support::{MS, Nodes, SECOND, paused_runtime};
 
 /// The number of current leaders, and every term's fencing token so far.
 #[derive(Default)]
@@ -379,6 +379,27 @@ async fn term_lasts_while_leader_reports_progress() {
         invalid.run(async |_| ()).await,
         Err(Error::Config(_))
     ));
+}
+
+/// The progress timeout elapses long before the first renewal is due.
+#[test]
+fn progress_timeout_ends_term_of_leader_that_never_yields() {
+    let runtime = paused_runtime();
+    let _inside = runtime.enter();
+    let redlock = Nodes::new(1).builder().build().unwrap();
+    // Let the background task start and go to sleep before the term begins.
+    let _guard = runtime.block_on(redlock.lock("r").into_future()).unwrap();
+    runtime.block_on(sleep(MS));
+
+    let election = redlock.leader("l").progress_timeout(100 * MS);
+    let is_valid = Mutex::new(None);
+    let body = async |term: Term| {
+        // Block the leader while other tasks keep running, as on a multi-threaded runtime.
+        runtime.block_on(sleep(101 * MS));
+        *is_valid.lock().unwrap() = Some(term.loss_signal().is_valid());
+    };
+    assert!(election.run(body).now_or_never().is_none());
+    assert_eq!(*is_valid.lock().unwrap(), Some(false));
 }
 
 #[tokio::test(start_paused = true)]

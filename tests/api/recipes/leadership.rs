@@ -100,10 +100,12 @@ async fn elected_waits_for_next_term_after_loss() {
     let election = process(&nodes, "a").leader("l");
     let leadership = election.progress_timeout(3 * SECOND).spawn();
     let first = leadership.elected().await.unwrap();
+    let start = Instant::now();
     assert_eq!(
         first.loss_signal().lost().await,
         Some(LossReason::NoProgress)
     );
+    assert_eq!(start.elapsed(), 3 * SECOND);
     assert!(leadership.term().is_none());
     assert!(leadership.elected().await.unwrap().fence() > first.fence());
 }
