@@ -5,10 +5,13 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-use std::{ops::Range, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use redlock_testkit::MemoryNode;
-use redlocks::Redlock;
+use redlocks::{
+    Redlock,
+    node::{KeyState, LockNode, NodeError, Reply, Request, Resource, async_trait},
+};
 use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::runtime::{Builder, Runtime};
 
@@ -33,6 +36,40 @@ fn held_lock_uses_under_2_kb_and_release_frees_it() {
     // Only one-time allocations should remain.
     let leaked = held.count_current + released.count_current;
     assert!(leaked <= 20, "{leaked} allocations leaked out of {held:?}");
+}
+
+#[test]
+fn released_locks_do_not_accumulate_in_renewal_queues() {
+    let tokio = paused_runtime();
+    let builder = Redlock::builder().node(NodeWithBackup(MemoryNode::named("a")));
+    let redlock = builder.ttl(Duration::from_secs(3600)).build().unwrap();
+    let cycle = || drop(tokio.block_on(async { redlock.lock("r").await.unwrap().release().await }));
+    cycle();
+    let cycles = allocation_counter::measure(|| (0..COUNT).for_each(|_| cycle()));
+    assert!(cycles.count_current < COUNT as i64 / 2, "{cycles:?}");
+}
+
+/// A node whose locks are also scheduled for renewal on the background thread.
+#[derive(Debug)]
+struct NodeWithBackup(MemoryNode);
+
+#[async_trait]
+impl LockNode for NodeWithBackup {
+    fn label(&self) -> &str {
+        self.0.label()
+    }
+
+    fn backup(&self) -> Option<Arc<dyn LockNode>> {
+        Some(Arc::new(self.0.clone()))
+    }
+
+    async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
+        self.0.call(request).await
+    }
+
+    async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
+        self.0.inspect(resource).await
+    }
 }
 
 #[test]
