@@ -199,6 +199,16 @@ async fn flush_honors_timeout_during_min_hold() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn extending_a_lost_lock_does_not_delay_flush() {
+    let redlock = Nodes::new(1).builder().grace(5 * SECOND).build().unwrap();
+    let guard = redlock.lock("r").max_hold(SECOND).await.unwrap();
+    guard.lost().await;
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
+    guard.extend(SECOND).await.unwrap_err();
+    assert!(redlock.flush(MS).await, "the grace period started again");
+}
+
+#[tokio::test(start_paused = true)]
 async fn flush_honors_timeout_with_unresponsive_node() {
     let nodes = Nodes::new(3);
     let redlock = nodes.builder().build().unwrap();

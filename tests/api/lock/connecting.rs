@@ -64,12 +64,16 @@ impl LockNode for ConnectingNode {
 
 /// Returns a client with a 50 ms node timeout whose nodes have the given connect delays.
 fn redlock(connect_delays: [Option<Duration>; 3]) -> Redlock {
+    redlock_on(["a", "b", "c"].map(MemoryNode::named), connect_delays)
+}
+
+/// Like [`redlock`], but connects to existing nodes.
+fn redlock_on(inner: [MemoryNode; 3], connect_delays: [Option<Duration>; 3]) -> Redlock {
     let node = |(inner, connect_delay)| ConnectingNode {
         inner,
         connect_delay,
         is_connected: AtomicBool::new(false),
     };
-    let inner = ["a", "b", "c"].map(MemoryNode::named);
     let builder = Redlock::builder().nodes(inner.into_iter().zip(connect_delays).map(node));
     builder
         .random(redlock_testkit::SimRandom::new(0))
@@ -84,6 +88,15 @@ fn redlock(connect_delays: [Option<Duration>; 3]) -> Redlock {
 async fn connect_time_is_excluded_from_node_timeout_and_validity() {
     let redlock = redlock([Some(300 * MS), Some(200 * MS), Some(200 * MS)]);
     let guard = redlock.lock("r").try_acquire().await.unwrap().unwrap();
+    assert_eq!(guard.remaining(), VALIDITY);
+}
+
+#[tokio::test(start_paused = true)]
+async fn adopt_excludes_connect_time_from_node_timeout_and_validity() {
+    let nodes = ["a", "b", "c"].map(MemoryNode::named);
+    let client = || redlock_on(nodes.clone(), [Some(200 * MS); 3]);
+    let lease = client().lock("r").await.unwrap().into_lease();
+    let guard = client().adopt(&lease).await.unwrap();
     assert_eq!(guard.remaining(), VALIDITY);
 }
 

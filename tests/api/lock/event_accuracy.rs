@@ -103,6 +103,20 @@ async fn fencing_regression_emits_no_acquired_event() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn key_restored_after_into_lease_emits_no_event() {
+    let nodes = Nodes::new(3);
+    let (redlock, log) = observed_client(nodes.builder());
+    let guard = redlock.lock("r").await.unwrap();
+    nodes.memory(0).evict(guard.resource());
+    nodes.script(0, RequestKind::Acquire, Fault::DelayRequest(10 * MS));
+    guard.extend(SECOND).await.unwrap();
+    let _lease = guard.into_lease();
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
+    assert_eq!(nodes.count_keys(), 3);
+    assert_eq!(log.count("restored"), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn admin_requests_report_failed_nodes() {
     let nodes = Nodes::new(3);
     let (redlock, log) = observed_client(nodes.builder());

@@ -336,6 +336,8 @@ async fn into_lease_and_adopt_emit_events() {
     assert_eq!(log.gauges(), (1, 0));
     drop(guard);
     assert_eq!(log.read(), ["released after 0ns with 988ms left"]);
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
+    assert_eq!(log.count("freed"), 0, "nothing was waiting for the release");
     redlock.release(&lease).await;
     assert_eq!(log.gauges(), (0, 0));
 }

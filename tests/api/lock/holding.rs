@@ -1,7 +1,7 @@
 //! Tests a held lock's validity, extension, loss, release and leases against in-memory nodes.
 
 use super::custom_node::CustomNode;
-use crate::support::{MS, Nodes, SECOND, VALIDITY};
+use crate::support::{MS, Nodes, SECOND, VALIDITY, paused_runtime};
 use std::{pin::pin, time::Duration};
 
 use futures::{FutureExt, poll};
@@ -25,6 +25,21 @@ async fn guard_expires_before_its_keys() {
     assert_eq!(guard.remaining(), Duration::ZERO);
     assert_eq!(nodes.count_keys(), 3);
     assert_eq!(guard.lease().validity(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn loss_signal_reports_expiry_without_being_awaited() {
+    let guard = Nodes::new(1).redlock().lock("r").await.unwrap();
+    sleep(VALIDITY).await;
+    assert_eq!(guard.loss_signal().reason(), Some(LossReason::Expired));
+}
+
+/// A loss is normally reported at least 2 ms early, which is more than this lock's whole validity.
+#[tokio::test(start_paused = true)]
+async fn lock_with_tiny_ttl_is_not_lost_immediately() {
+    let redlock = Nodes::new(1).builder().build().unwrap();
+    let lock = redlock.lock("r").renewal(redlocks::Renewal::off());
+    lock.ttl(4 * MS).await.unwrap().check().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -435,6 +450,19 @@ async fn release_outcome_reflects_lock_state() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn release_report_distinguishes_failed_and_pending_nodes() {
+    let nodes = Nodes::new(5);
+    let guard = nodes.redlock().lock("r").await.unwrap();
+    nodes.script(0, RequestKind::Release, Fault::DropRequest);
+    nodes.script(4, RequestKind::Release, Fault::Hang);
+    assert_eq!(
+        guard.release().await.to_string(),
+        "released \"r\": 3 of 5 nodes released, 3 needed; a closed the connection; \
+         no response yet from e"
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn another_process_can_extend_adopt_and_release_a_lease() {
     let nodes = Nodes::new(3);
     let first = nodes.redlock();
@@ -495,6 +523,16 @@ async fn expired_lease_is_not_extended() {
         ),
         "{lost}"
     );
+    assert_eq!(nodes.memory(0).calls().extend, 0);
+}
+
+#[test]
+fn adopt_without_runtime_sends_no_request() {
+    let nodes = Nodes::new(1);
+    let guard = paused_runtime().block_on(nodes.redlock().lock("r").into_future());
+    let lease = guard.unwrap().into_lease();
+    let result = futures::executor::block_on(nodes.redlock().adopt(&lease));
+    assert!(matches!(result, Err(Error::NoRuntime(_))), "{result:?}");
     assert_eq!(nodes.memory(0).calls().extend, 0);
 }
 

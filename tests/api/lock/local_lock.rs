@@ -176,6 +176,49 @@ fn stalled_release_blocks_queue_only_temporarily() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn try_acquire_waits_until_release_reaches_quorum() {
+    let nodes = Nodes::new(3);
+    let lock = nodes.redlock().lock("r");
+    for (node, delay) in [(0, 10 * MS), (1, 20 * MS), (2, 30 * MS)] {
+        nodes.script(node, RequestKind::Release, Fault::DelayRequest(delay));
+    }
+    drop(lock.acquire().await.unwrap());
+    let start = Instant::now();
+    assert!(lock.try_acquire().await.unwrap().is_some());
+    assert_eq!(start.elapsed(), 20 * MS);
+}
+
+/// If another node has lost the key, the release's outcome depends on the unresponsive node. The
+/// lock is free on a quorum either way.
+#[tokio::test(start_paused = true)]
+async fn release_on_unresponsive_node_does_not_delay_next_waiter() {
+    for evicted in [false, true] {
+        let nodes = Nodes::new(3);
+        let lock = nodes.redlock().lock("r");
+        let guard = lock.acquire().await.unwrap();
+        if evicted {
+            nodes.memory(0).evict(guard.resource());
+        }
+        nodes.memory(2).hang();
+        drop(guard);
+        let start = Instant::now();
+        let _next = lock.await.unwrap();
+        assert_eq!(start.elapsed(), Duration::ZERO, "evicted: {evicted}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn loss_signal_of_detached_lock_does_not_delay_next_waiter() {
+    let redlock = Nodes::new(1).redlock();
+    let guard = redlock.lock("r").await.unwrap();
+    let _loss = guard.loss_signal();
+    redlock.release(&guard.into_lease()).await;
+    let start = Instant::now();
+    let _next = redlock.lock("r").await.unwrap();
+    assert_eq!(start.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
 async fn timeout_accepts_duration_max() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
@@ -370,6 +413,20 @@ fn zero_retry_delay_does_not_starve_holder() {
             .recv_timeout(60 * SECOND)
             .expect("the waiter never yielded the thread");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_queued_before_guard_is_leaked_acquires_at_expiry() {
+    let nodes = Nodes::new(1);
+    nodes.script(0, RequestKind::Acquire, Fault::DelayReply(10 * MS));
+    // This TTL doesn't expire at the same time as one of the waiter's periodic stall checks.
+    let ttl = 10_500 * MS;
+    let lock = nodes.redlock().lock("r").ttl(ttl);
+    let start = Instant::now();
+    let leak = async { std::mem::forget(lock.acquire().await.unwrap()) };
+    let ((), next) = futures::join!(leak, lock.acquire());
+    assert!(next.unwrap().is_valid());
+    assert!(start.elapsed() <= ttl, "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]

@@ -26,6 +26,7 @@ mod renewal;
 mod resets;
 mod run;
 mod runtimes;
+mod slow_backend;
 mod subscriptions;
 mod tickets;
 mod transient_errors;

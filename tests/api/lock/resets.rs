@@ -197,6 +197,20 @@ async fn reset_notifies_local_holder_and_waiter() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn late_reply_to_reset_does_not_invalidate_next_local_holder() {
+    let nodes = Nodes::new(1);
+    let redlock = nodes.redlock();
+    nodes.occupy([0], "r", 60 * SECOND).await;
+    nodes.script(0, RequestKind::Reset, Fault::DelayReply(20 * MS));
+    let (reset, next) = futures::join!(redlock.reset("r"), async {
+        sleep(10 * MS).await;
+        redlock.lock("r").await.unwrap()
+    });
+    assert_eq!(reset.unwrap().removed(), 1);
+    next.check().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn reset_bypasses_grace_period_and_min_hold() {
     for (grace, min_hold) in [(8 * SECOND, Duration::ZERO), (Duration::ZERO, 40 * SECOND)] {
         let nodes = Nodes::new(3);

@@ -209,6 +209,19 @@ async fn refused_release_is_not_a_loss_without_at_most_once_delivery() {
         .unwrap();
 }
 
+/// The release isn't sent to that node, so its delivery guarantees don't matter.
+#[tokio::test(start_paused = true)]
+async fn node_that_refused_acquire_counts_toward_loss_at_release() {
+    let nodes = Nodes::new(3);
+    nodes.memory(0).disable(Capability::AtMostOnce);
+    nodes.occupy([0], "r", SECOND).await;
+    let lock = nodes.redlock().lock("r");
+    let result = lock
+        .run(async |handle| nodes.memory(1).evict(handle.resource()))
+        .await;
+    assert!(matches!(result, Err(Error::Lost { .. })), "{result:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn expiry_during_release_is_not_a_loss() {
     let nodes = Nodes::new(1);

@@ -279,6 +279,17 @@ fn release_at_shutdown_gives_up_with_no_quorum() {
 }
 
 #[test]
+fn runtime_shutdown_does_not_cut_min_hold_short() {
+    let node = MemoryNode::named("a");
+    let redlock = Redlock::builder().node(node.clone()).build().unwrap();
+    let lock = redlock.lock("r").ttl(600 * SECOND).min_hold(600 * SECOND);
+    let tokio = paused_runtime();
+    tokio.block_on(async { drop(lock.await.unwrap()) });
+    drop(tokio);
+    assert_eq!(node.keys().len(), 1);
+}
+
+#[test]
 fn release_at_shutdown_waits_100_ms_for_slow_nodes() {
     for (delay, keys) in [(95 * MS, 0), (105 * MS, 1)] {
         let (runtime, finished_rx) = VirtualShutdownRuntime::new();
