@@ -1,18 +1,18 @@
 //! Tests inspecting, listing and resetting locks against in-memory nodes.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
-use futures::StreamExt;
+use futures::{StreamExt, future::join_all};
 use redlock_testkit::{Fault, MemoryNode, NodeExt, RequestKind};
 use redlocks::{
     Error, Guard, LossReason, Redlock, Renewal,
     admin::{KeyState, ListedLock, LockState, NodeResult},
-    node::{Delivery, FailureKind, NodeError, Resource},
+    node::{Capability, Delivery, FailureKind, NodeError, Resource},
 };
 use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::Instant;
 
-use super::custom_node::CustomNode;
+use super::{custom_node::CustomNode, event_log::EventLog};
 use crate::support::{MS, Nodes, SECOND, VALIDITY};
 
 const DOWN: Fault = Fault::Fail {
@@ -116,6 +116,28 @@ async fn unresponsive_node_delays_inspect_only_briefly() {
         (status.nodes().len(), failed.kind()),
         (3, FailureKind::TimedOut)
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_queued_behind_an_unresponsive_node_fail_together() {
+    let nodes = Nodes::new(1);
+    let redlock = nodes.redlock();
+    nodes.memory(0).hang();
+    let start = Instant::now();
+    for result in join_all((0..100).map(|_| redlock.is_locked("r"))).await {
+        assert!(matches!(result, Err(Error::Undecided(_))), "{result:?}");
+    }
+    assert_eq!(start.elapsed(), 50 * MS, "expected a single node timeout");
+}
+
+#[tokio::test(start_paused = true)]
+async fn inspect_does_not_report_missing_queue_support_as_a_failure() {
+    let nodes = Nodes::new(1);
+    nodes.memory(0).disable(Capability::Queue);
+    let log = Arc::new(EventLog::default());
+    let redlock = nodes.builder().observer(Arc::clone(&log)).build().unwrap();
+    assert_eq!(redlock.inspect("r").await.unwrap().waiting(), 0);
+    assert_eq!(log.read_all(), Vec::<String>::new());
 }
 
 #[tokio::test(start_paused = true)]
