@@ -7,6 +7,7 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
+use futures::FutureExt;
 use redlock_testkit::MemoryNode;
 use redlocks::{
     Redlock,
@@ -117,6 +118,19 @@ fn waiter_uses_under_4_kb() {
     let _inside = tokio.enter();
     drop((waiters, guard));
     assert!(waiting.bytes_current < 4_000 * COUNT as i64, "{waiting:?}");
+}
+
+#[test]
+fn cancelled_semaphore_tries_do_not_pile_up_while_the_runtime_is_blocked() {
+    let (tokio, redlock) = setup();
+    let semaphore = redlock.semaphore("s", 1);
+    let _held = tokio.block_on(semaphore.acquire()).unwrap();
+    // Nothing drives the runtime, so the read that these calls share never starts.
+    let _inside = tokio.enter();
+    let cancel_try = || assert!(semaphore.try_acquire().now_or_never().is_none());
+    cancel_try();
+    let cancelled = allocation_counter::measure(|| (0..COUNT).for_each(|_| cancel_try()));
+    assert!(cancelled.count_current <= 20, "{cancelled:?}");
 }
 
 #[test]

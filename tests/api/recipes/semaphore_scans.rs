@@ -6,11 +6,13 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
+        mpsc,
     },
+    thread,
     time::Duration,
 };
 
-use futures::{future::join_all, poll};
+use futures::{FutureExt, future::join_all, poll};
 use redlock_testkit::{Fault, RequestKind};
 use redlocks::{Error, Guard, Redlock, Renewal, recipes::Semaphore};
 use redlocks_tests::FLUSH_TIMEOUT;
@@ -264,6 +266,25 @@ fn reads_are_shared_again_after_their_runtime_stops() {
         assert!(start.elapsed() < NODE_TIMEOUT / 2);
         assert!(full.reads() <= 5, "{}", full.reads());
     });
+}
+
+#[test]
+fn try_fails_if_no_runtime_is_left_to_run_its_read() {
+    let runtime = paused_runtime();
+    let mut full = runtime.block_on(Full::new(1));
+    // With every permit in use locally, a try starts with a read instead of an attempt.
+    runtime.block_on(full.hold_locally(Renewal::off()));
+    drop(runtime);
+    let call = full.semaphore().try_acquire();
+    let (sender, receiver) = mpsc::channel();
+    thread::spawn(move || sender.send(call.now_or_never()).unwrap());
+    let result = receiver
+        .recv_timeout(60 * SECOND)
+        .expect("the try deadlocked");
+    assert!(
+        matches!(result, Some(Err(Error::NoRuntime(_)))),
+        "{result:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
