@@ -9,7 +9,7 @@ mod config_errors;
 mod connecting;
 mod custom_node;
 mod event_accuracy;
-mod event_log;
+pub(crate) mod event_log;
 mod events;
 mod fairness;
 mod fence_counters;

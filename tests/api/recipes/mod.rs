@@ -5,11 +5,14 @@ mod caching_outages;
 mod leader;
 mod leadership;
 mod once;
+mod permit_fairness;
+mod permit_outages;
 mod reentrant;
 mod rw_lock;
 mod semaphore;
 mod semaphore_scans;
 mod settings;
+mod spin_detector;
 
 use redlocks::{Redlock, RedlockBuilder};
 

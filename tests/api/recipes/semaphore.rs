@@ -1,7 +1,7 @@
 //! Tests the semaphore on in-memory nodes: permit limits, waking waiters, fairness, and recovery
 //! from crashes and outages.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use redlock_testkit::{Fault, MemoryNode, RequestKind};
@@ -9,8 +9,11 @@ use redlocks::{Error, Guard, observe::*};
 use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, sleep};
 
-use super::{builder, process};
-use crate::support::{MS, Nodes, SECOND};
+use super::{builder, process, spin_detector::SpinDetector};
+use crate::{
+    lock::event_log::EventLog,
+    support::{MS, Nodes, SECOND},
+};
 
 #[tokio::test(start_paused = true)]
 async fn each_permit_is_a_separate_lock() {
@@ -272,11 +275,11 @@ async fn local_tasks_acquire_in_fifo_order_and_share_one_subscription() {
     let local = process(&nodes, "a");
     let remote = process(&nodes, "b");
     let guards = remote.semaphore("s", 2).acquire_many(2).await.unwrap();
-    let order = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
+    let order = Arc::new(std::sync::Mutex::new(Vec::new()));
     let mut tasks = Vec::new();
     for index in 0..20 {
         let local = local.clone();
-        let order = std::sync::Arc::clone(&order);
+        let order = Arc::clone(&order);
         tasks.push(tokio::spawn(async move {
             let guard = local.semaphore("s", 2).acquire().await.unwrap();
             order.lock().unwrap().push(index);
@@ -354,11 +357,8 @@ async fn observers_see_one_wait_and_only_the_acquired_permit() {
         }
     }
     let nodes = Nodes::new(3);
-    let log = std::sync::Arc::new(Log::default());
-    let local = builder(&nodes)
-        .observer(std::sync::Arc::clone(&log))
-        .build()
-        .unwrap();
+    let log = Arc::new(Log::default());
+    let local = builder(&nodes).observer(Arc::clone(&log)).build().unwrap();
     let remote = process(&nodes, "b");
     let mut held = remote.semaphore("s", 2).acquire_many(2).await.unwrap();
     let waiting = tokio::spawn(async move {
@@ -378,6 +378,21 @@ async fn observers_see_one_wait_and_only_the_acquired_permit() {
         format!("released {name:?}"),
     ];
     assert_eq!(*log.0.lock().unwrap(), expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn observers_see_a_wait_for_each_queued_caller() {
+    let nodes = Nodes::new(1);
+    let log = Arc::new(EventLog::default());
+    let redlock = builder(&nodes).observer(Arc::clone(&log)).build().unwrap();
+    let semaphore = redlock.semaphore("s", 1);
+    let _held = semaphore.acquire().await.unwrap();
+    assert_eq!(log.count("waiting"), 0);
+    for _ in 0..3 {
+        tokio::spawn(semaphore.acquire());
+    }
+    sleep(SECOND).await;
+    assert_eq!(log.count("waiting"), 3);
 }
 
 #[tokio::test(start_paused = true)]
@@ -422,7 +437,10 @@ async fn caller_does_not_inherit_a_cancelled_callers_settings() {
 #[tokio::test(start_paused = true)]
 async fn acquire_many_replaces_a_permit_lost_while_waiting() {
     let nodes = Nodes::new(1);
-    let semaphore = |owner| process(&nodes, owner).semaphore("s", 2);
+    let semaphore = |owner| {
+        let builder = builder(&nodes).runtime(SpinDetector::default());
+        builder.owner(owner).build().unwrap().semaphore("s", 2)
+    };
     let held = semaphore("a").acquire().await.unwrap();
     let limited = semaphore("b").configure_lock(|lock| lock.max_hold(5 * SECOND));
     let waiter = tokio::spawn(limited.timeout(10 * SECOND).acquire_many(2));
