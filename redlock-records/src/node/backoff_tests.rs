@@ -180,6 +180,13 @@ impl Process {
         join_all((0..8).map(caller)).await;
     }
 
+    /// Asserts that concurrent requests all succeed, which they wouldn't during a backoff.
+    async fn assert_not_throttled(&self) {
+        for result in join_all((0..8).map(|_| self.lock())).await {
+            result.unwrap();
+        }
+    }
+
     /// Retries until a lock request succeeds, and returns the elapsed time.
     async fn recovery_time(&self) -> Duration {
         let start = Instant::now();
@@ -222,6 +229,18 @@ async fn failed_handshake_during_restart_does_not_delay_recovery() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn handshake_timeout_does_not_prolong_host_block_backoff() {
+    let process = Process::new(Health::UntrustedCertificate);
+    process.run_load_for(30 * SECOND).await;
+    // The retry at 85 s times out. If that counted as a failure, the next would be at 341 s.
+    process.server.set(Health::Frozen);
+    process.run_load_for(60 * SECOND).await;
+    *locked(&process.address.0) = Server::default();
+    let recovery = process.recovery_time().await;
+    assert!(recovery < 10 * SECOND, "{recovery:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn handshakes_with_frozen_server_are_not_aborted() {
     let process = Process::new(Health::Frozen);
     process.run_load_for(30 * SECOND).await;
@@ -232,6 +251,7 @@ async fn handshakes_with_frozen_server_are_not_aborted() {
     assert!(process.recovery_time().await < SECOND / 2);
     assert_eq!(process.server.aborted_handshakes.load(SeqCst), 0);
     assert_eq!(process.server.closed.load(SeqCst), handshakes);
+    process.assert_not_throttled().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -264,6 +284,29 @@ async fn writes_back_off_while_commits_hang() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn throttled_writes_keep_their_connection() {
+    let process = Process::new(Health::DiskFull);
+    // After six timeouts, the delay outlasts the write that started it.
+    for _ in 0..6 {
+        process.lock().await.unwrap_err();
+    }
+    let before = process.server.handshakes.load(SeqCst);
+    for _ in 0..3 {
+        let error = process.lock().await.unwrap_err();
+        assert!(error.to_string().contains("backing off"), "{error}");
+    }
+    assert_eq!(process.server.handshakes.load(SeqCst) - before, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn three_write_timeouts_do_not_trigger_backoff() {
+    let process = Process::new(Health::DiskFull);
+    join_all((0..3).map(|_| process.lock())).await;
+    process.server.set(Health::Healthy);
+    process.assert_not_throttled().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn failover_recovers_while_commits_hang_on_old_primary() {
     // Fail over at various points in the maximum backoff interval.
     for seconds in (200..260).step_by(7) {
@@ -273,9 +316,7 @@ async fn failover_recovers_while_commits_hang_on_old_primary() {
         *locked(&process.address.0) = Server::default();
         let recovery = process.recovery_time().await;
         assert!(recovery <= 60 * SECOND, "{seconds}: {recovery:?}");
-        for result in join_all((0..8).map(|_| process.lock())).await {
-            result.unwrap();
-        }
+        process.assert_not_throttled().await;
     }
 }
 
@@ -314,8 +355,18 @@ async fn stale_backoff_rejects_no_requests() {
     process.run_load_for(30 * SECOND).await;
     process.server.set(Health::Healthy);
     sleep(120 * SECOND).await;
-    for result in join_all((0..8).map(|_| process.lock())).await {
-        result.unwrap();
+    process.assert_not_throttled().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_back_off_again_after_idle_period() {
+    let process = Process::new(Health::DiskFull);
+    for _ in 0..2 {
+        join_all((0..4).map(|_| process.lock())).await;
+        let before = process.server.hanging_writes.load(SeqCst);
+        join_all((0..4).map(|_| process.lock())).await;
+        assert_eq!(process.server.hanging_writes.load(SeqCst) - before, 1);
+        sleep(120 * SECOND).await;
     }
 }
 

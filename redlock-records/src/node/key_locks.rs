@@ -69,3 +69,30 @@ impl Drop for KeyGuard {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::name;
+
+    #[test]
+    fn new_request_waits_for_second_after_first_finishes() {
+        let locks = KeyLocks::default();
+        let enqueue = || locks.enqueue(&[name("a")]);
+        let first = enqueue();
+        let _second = enqueue();
+        drop(first);
+        assert_eq!(enqueue().wait().now_or_never(), None);
+    }
+
+    #[test]
+    fn finished_requests_leave_no_entries() {
+        let locks = KeyLocks::default();
+        let first = locks.enqueue(&[name("a"), name("b")]);
+        let mut second = locks.enqueue(&[name("b"), name("c")]);
+        drop(first);
+        second.wait().now_or_never().unwrap();
+        drop(second);
+        assert!(locked(&locks.0).is_empty());
+    }
+}
