@@ -55,6 +55,16 @@ fn granted_with(counter: u64) -> Vote {
     Vote::granted().with_fence(Fence::new(counter))
 }
 
+fn queued_tickets(state: &State) -> Vec<u64> {
+    state
+        .queue
+        .tickets()
+        .iter()
+        .copied()
+        .map(Ticket::number)
+        .collect()
+}
+
 #[test]
 fn fencing_counter_catches_up_with_clock_for_each_new_holder() {
     let state = &mut State::default();
@@ -140,6 +150,39 @@ fn polling_changes_only_the_queue_and_only_every_few_seconds() {
         }
     }
     assert_eq!(changes, [0, 6, 12, 18]);
+}
+
+#[test]
+fn queue_expires_fifteen_seconds_after_last_waiter_joins() {
+    let state = &mut State::default();
+    let acquire = acquire_for(60, None);
+    send(state, "holder", acquire, None, 0).unwrap();
+    send(state, "first", acquire, Some(1), 0).unwrap();
+    send(state, "second", acquire, Some(2), 4 * SECOND).unwrap();
+    send(state, "other", acquire, None, 19 * SECOND).unwrap();
+    assert_eq!(queued_tickets(state), [1, 2]);
+    send(state, "other", acquire, None, 19 * SECOND + 1).unwrap();
+    assert_eq!(state.queue, Queue::default());
+}
+
+/// A leftover ticket would later reserve the lock for a waiter that has already been served.
+#[test]
+fn queue_contains_neither_reserved_nor_granted_ticket() {
+    let state = &mut State::default();
+    let acquire = acquire_for(60, None);
+    send(state, "holder", acquire, None, 0).unwrap();
+    send(state, "second", acquire, Some(2), 0).unwrap();
+    assert_releases(state, "holder", 0);
+
+    // Both waiters send their tickets with a release, while the lock is reserved for the second.
+    let release = Operation::Release { notify: true };
+    send(state, "first", release, Some(1), 0).unwrap();
+    send(state, "second", release, Some(2), 0).unwrap();
+    assert_eq!(queued_tickets(state), [1]);
+
+    let vote = send(state, "first", acquire, Some(1), 0);
+    assert_eq!(vote, Ok(Vote::granted()));
+    assert_eq!(queued_tickets(state), [2]);
 }
 
 #[test]
