@@ -1,6 +1,7 @@
 //! Tests the core lock against in-memory nodes, mostly with Tokio's clock paused.
 
 mod admin;
+mod admission;
 mod attempts;
 mod background_task;
 mod cancel_safety;
@@ -27,6 +28,7 @@ mod resets;
 mod run;
 mod runtimes;
 mod slow_backend;
+mod split_timeout;
 mod subscriptions;
 mod tickets;
 mod transient_errors;
