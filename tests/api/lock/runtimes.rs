@@ -2,10 +2,11 @@
 //! in-memory nodes.
 
 use std::{
-    future::Future,
+    future::{Future, pending},
     pin::Pin,
-    sync::{Arc, Mutex, mpsc},
+    sync::{Arc, Barrier, Mutex, mpsc},
     thread,
+    time::Duration,
 };
 
 use futures::{
@@ -13,20 +14,21 @@ use futures::{
     channel::oneshot,
     future::{BoxFuture, Either, Shared},
 };
-use redlock_testkit::{MemoryNode, NodeExt, RequestKind};
+use redlock_testkit::{Fault, MemoryNode, NodeExt, RequestKind};
 use redlocks::{
-    Redlock, Renewal,
+    Guard, Redlock, Renewal,
     node::{Resource, Token, Ttl},
     runtime::{Moment, NoRuntime, Runtime, TokioRuntime},
 };
 use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::{
+    runtime::Handle,
     task::yield_now,
     time::{Instant, timeout},
 };
 
 use super::custom_node::CustomNode;
-use crate::support::{MS, SECOND, paused_runtime};
+use crate::support::{MS, Nodes, SECOND, paused_runtime};
 
 /// Two runtimes and a client whose background task runs on the first.
 struct TwoRuntimes {
@@ -214,6 +216,68 @@ fn timer_from_dropped_runtime_does_not_affect_call_outside_runtime() {
     );
 }
 
+/// Nothing would renew a lock that was acquired at this point.
+#[test]
+fn acquire_fails_after_the_only_runtime_has_shut_down() {
+    let setup = TwoRuntimes::new();
+    drop((setup.first, setup.second));
+    let result = setup.redlock.lock("r").try_acquire().now_or_never();
+    assert!(
+        matches!(result, Some(Err(redlocks::Error::NoRuntime(_)))),
+        "{result:?}"
+    );
+}
+
+/// A runtime whose first `spawn` waits at a barrier twice, so that a test can act in between.
+#[derive(Debug)]
+struct SlowSpawnRuntime {
+    runtime: TokioRuntime,
+    barrier: Mutex<Option<Arc<Barrier>>>,
+}
+
+impl Runtime for SlowSpawnRuntime {
+    fn now(&self) -> Moment {
+        self.runtime.now()
+    }
+
+    fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()> {
+        self.runtime.sleep_until(deadline)
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
+        let barrier = self.barrier.lock().unwrap().take();
+        if let Some(barrier) = barrier {
+            barrier.wait();
+            barrier.wait();
+        }
+        self.runtime.spawn(task)
+    }
+}
+
+/// Two background tasks would keep waking each other to take over the renewal timer.
+#[tokio::test(start_paused = true)]
+async fn racing_first_calls_leave_one_background_task() {
+    let barrier = Arc::new(Barrier::new(2));
+    let runtime = SlowSpawnRuntime {
+        runtime: TokioRuntime::new(),
+        barrier: Mutex::new(Some(Arc::clone(&barrier))),
+    };
+    let builder = Redlock::builder().node(MemoryNode::named("a"));
+    let redlock = builder.runtime(runtime).build().unwrap();
+
+    let loser = redlock.lock("loser").into_future();
+    let handle = Handle::current();
+    let loser = thread::spawn(move || handle.block_on(loser));
+    barrier.wait();
+    // The deferred release keeps the winner's task busy.
+    drop(redlock.lock("winner").min_hold(SECOND).await.unwrap());
+    barrier.wait();
+    let _guard = loser.join().unwrap().unwrap();
+
+    yield_now().await;
+    assert_eq!(Handle::current().metrics().num_alive_tasks(), 1);
+}
+
 /// A runtime that runs post-shutdown cleanup in virtual time and reports whether it finished within
 /// a minute.
 #[derive(Debug)]
@@ -290,6 +354,17 @@ fn runtime_shutdown_does_not_cut_min_hold_short() {
 }
 
 #[test]
+fn release_at_shutdown_waits_for_slow_quorum() {
+    let (runtime, finished_rx) = VirtualShutdownRuntime::new();
+    let nodes = Nodes::new(1);
+    nodes.script(0, RequestKind::Release, Fault::DelayRequest(900 * MS));
+    let redlock = nodes.builder().runtime(runtime).build().unwrap();
+    drop(acquire_and_shut_down(&redlock, "r"));
+    assert!(finished_rx.recv().unwrap());
+    assert_eq!(nodes.memory(0).calls().release, 1);
+}
+
+#[test]
 fn release_at_shutdown_waits_100_ms_for_slow_nodes() {
     for (delay, keys) in [(95 * MS, 0), (105 * MS, 1)] {
         let (runtime, finished_rx) = VirtualShutdownRuntime::new();
@@ -309,6 +384,101 @@ fn release_at_shutdown_waits_100_ms_for_slow_nodes() {
         let key_counts: Vec<_> = nodes.iter().map(|node| node.keys().len()).collect();
         assert_eq!(key_counts, [0, 0, keys], "{delay:?}");
     }
+}
+
+/// A runtime whose clock only moves when a test sets it, and whose timers never fire. It runs
+/// post-shutdown cleanup on a new thread.
+#[derive(Debug, Default)]
+struct ManualClockRuntime {
+    runtime: TokioRuntime,
+    clock: Arc<Mutex<Duration>>,
+    /// The real time that the cleanup thread takes to start.
+    cleanup_delay: Duration,
+}
+
+impl Runtime for ManualClockRuntime {
+    fn now(&self) -> Moment {
+        Moment::from_duration(*self.clock.lock().unwrap())
+    }
+
+    fn sleep_until(&self, _: Moment) -> BoxFuture<'static, ()> {
+        pending().boxed()
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
+        self.runtime.spawn(task)
+    }
+
+    fn finish(&self, task: BoxFuture<'static, ()>) {
+        let delay = self.cleanup_delay;
+        thread::spawn(move || {
+            thread::sleep(delay);
+            paused_runtime().block_on(task);
+        });
+    }
+}
+
+/// The one-second limit applies to each shutdown, and only starts once there's a lock to release.
+#[test]
+fn guard_dropped_after_shutdown_blocks_until_released() {
+    let runtime = ManualClockRuntime {
+        cleanup_delay: 50 * MS,
+        ..ManualClockRuntime::default()
+    };
+    let clock = Arc::clone(&runtime.clock);
+    let nodes = Nodes::new(1);
+    let redlock = nodes.builder().runtime(runtime).build().unwrap();
+    for shutdown in ["first", "second"] {
+        let guard = acquire_and_shut_down(&redlock, shutdown);
+        *clock.lock().unwrap() += 2 * SECOND;
+        let start = Instant::now();
+        drop(guard);
+        // A loaded machine may reach the limit.
+        assert!(
+            nodes.tokens(shutdown) == [None] || start.elapsed() >= SECOND,
+            "the {shutdown} shutdown didn't wait for the release"
+        );
+    }
+}
+
+/// A loaded machine may reach the one-second limit occasionally, but not on every shutdown.
+#[test]
+fn guard_dropped_after_shutdown_stops_blocking_once_released() {
+    let builder = Nodes::new(1).builder();
+    let redlock = builder
+        .runtime(ManualClockRuntime::default())
+        .build()
+        .unwrap();
+    let returns_before_limit = |number: u32| {
+        let guard = acquire_and_shut_down(&redlock, &number.to_string());
+        let start = Instant::now();
+        drop(guard);
+        start.elapsed() < SECOND
+    };
+    assert!((0..20).any(returns_before_limit));
+}
+
+#[test]
+fn completed_release_is_not_repeated_at_shutdown() {
+    let nodes = Nodes::new(1);
+    let redlock = nodes
+        .builder()
+        .runtime(ManualClockRuntime::default())
+        .build()
+        .unwrap();
+    let tokio = paused_runtime();
+    tokio.block_on(async {
+        drop(redlock.lock("r").await.unwrap());
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
+    });
+    drop(tokio);
+    assert_eq!(nodes.memory(0).calls().release, 1);
+}
+
+/// Returns a guard that has outlived the runtime it was acquired on.
+fn acquire_and_shut_down(redlock: &Redlock, resource: &str) -> Guard {
+    let lock = redlock.lock(resource).ttl(600 * SECOND).into_future();
+    paused_runtime().block_on(lock).unwrap()
 }
 
 /// A timer is tied to one runtime, so this test fails if concurrent requests share a timer.
