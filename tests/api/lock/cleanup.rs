@@ -167,6 +167,7 @@ async fn hung_acquire_is_abandoned_after_final_release() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     nodes.script(2, RequestKind::Acquire, Fault::HangAfter);
+    nodes.script(2, RequestKind::Release, Fault::DelayRequest(10 * MS));
     let guard = redlock.lock("r").await.unwrap();
     guard.release().await;
     let start = Instant::now();
@@ -178,6 +179,20 @@ async fn hung_acquire_is_abandoned_after_final_release() {
         "expected a final release before the call is abandoned"
     );
     assert_eq!(nodes.count_keys(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn final_release_is_retried_with_backoff() {
+    // Only a busy loop could get through 20 failures within the node timeout.
+    for (failures, delivered) in [(2, 1), (20, 0)] {
+        let nodes = Nodes::new(3);
+        let redlock = nodes.redlock();
+        nodes.script(2, RequestKind::Acquire, Fault::Hang);
+        nodes.0[2].script(RequestKind::Release, vec![Fault::DropRequest; failures]);
+        redlock.lock("r").await.unwrap().release().await;
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
+        assert_eq!(nodes.memory(2).calls().release, delivered);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -430,6 +445,22 @@ async fn assert_bulk_drop_releases_all(count: usize) {
         nodes.0[node].set_rule(|_, _| Fault::DelayRequest(200 * MS));
     }
     drop(guards);
+    nodes.assert_clean(&redlock).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_attempt_is_cleaned_up_while_one_node_redirects_every_request() {
+    let nodes = Nodes::new(5);
+    let redlock = nodes.redlock();
+    nodes.0[0].set_rule(|_, _| Fault::Fail {
+        kind: FailureKind::Resharding,
+        delivery: Delivery::Unknown,
+    });
+    for node in 1..5 {
+        nodes.script(node, RequestKind::Acquire, Fault::DelayReply(10 * MS));
+    }
+    assert!(redlock.lock("r").acquire().now_or_never().is_none());
+    assert_eq!(nodes.count_keys(), 4);
     nodes.assert_clean(&redlock).await;
 }
 

@@ -58,6 +58,9 @@ impl LockNode for ConnectingNode {
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
+        if !self.is_connected.load(Ordering::SeqCst) {
+            self.simulate_connect().await?;
+        }
         self.inner.inspect(resource).await
     }
 }
@@ -98,6 +101,12 @@ async fn adopt_excludes_connect_time_from_node_timeout_and_validity() {
     let lease = client().lock("r").await.unwrap().into_lease();
     let guard = client().adopt(&lease).await.unwrap();
     assert_eq!(guard.remaining(), VALIDITY);
+}
+
+#[tokio::test(start_paused = true)]
+async fn connect_time_is_excluded_from_node_timeout_for_reads() {
+    let redlock = redlock([Some(200 * MS); 3]);
+    assert!(!redlock.is_locked("r").await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
