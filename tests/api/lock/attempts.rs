@@ -7,6 +7,7 @@ use std::{
         atomic::{AtomicU32, Ordering},
     },
     task::Poll,
+    time::Duration,
 };
 
 use super::custom_node::CustomNode;
@@ -15,7 +16,7 @@ use futures::{FutureExt, future::join_all};
 use redlock_testkit::{Fault, MemoryNode, RequestKind};
 use redlocks::{
     Error, Guard, Redlock, ReleaseOutcome, Retry,
-    node::{Delivery, FailureKind, Ttl, Vote},
+    node::{Delivery, FailureKind, Token, Ttl, Vote},
     settings::RestartPolicy,
 };
 use redlocks_tests::FLUSH_TIMEOUT;
@@ -49,6 +50,38 @@ async fn contended_attempt_releases_partial_grants() {
         3
     );
     nodes.vacate([0, 1, 2], "r").await;
+    nodes.assert_clean(&redlock).await;
+}
+
+/// A late release from the first attempt could delete a key that a retry set with the same token.
+#[tokio::test(start_paused = true)]
+async fn try_acquire_with_token_does_not_retry_split_vote() {
+    let nodes = Nodes::new(2);
+    let redlock = nodes.redlock();
+    nodes.occupy([0], "r", 60 * SECOND).await;
+    let token = Token::from_bytes("chosen by the caller").unwrap();
+    let result = redlock.lock("r").try_acquire_with_token(token).await;
+    assert!(
+        matches!(result, Err(Error::AttemptRefused(_))),
+        "{result:?}"
+    );
+    nodes.assert_clean(&redlock).await;
+    assert_eq!(nodes.memory(1).calls().acquire, 1);
+}
+
+/// After a split vote, an attempt stops waiting long before the 50 ms node timeout.
+#[tokio::test(start_paused = true)]
+async fn split_vote_does_not_report_slow_node_as_timed_out() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    nodes.occupy([0], "r", 60 * SECOND).await;
+    nodes.0[2].set_rule(|_, _| Fault::DelayReply(40 * MS));
+    let error = redlock.lock("r").timeout(20 * MS).await.unwrap_err();
+    assert!(error.is_contended(), "{error}");
+    assert!(
+        error.to_string().ends_with("no response yet from c"),
+        "{error}"
+    );
     nodes.assert_clean(&redlock).await;
 }
 
@@ -192,6 +225,45 @@ async fn queued_attempts_fail_when_in_flight_attempt_times_out() {
     });
     assert!(earlier.iter().chain(&later).all(is_unavailable));
     assert_eq!(start.elapsed(), 50 * MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn attempts_with_zero_timeout_wait_for_admission() {
+    let nodes = Nodes::new(1);
+    nodes.0[0].set_rule(|_, _| Fault::DelayReply(10 * MS));
+    let redlock = nodes.builder().timeout(Duration::ZERO).build().unwrap();
+    for result in burst(&redlock, "r").await {
+        assert!(result.unwrap().is_some());
+    }
+}
+
+/// By the time the first requests complete, the queued calls have only half a round trip left.
+#[tokio::test(start_paused = true)]
+async fn queued_attempts_are_shed_if_they_cannot_finish_in_time() {
+    let nodes = Nodes::new(1);
+    nodes.0[0].set_rule(|_, _| Fault::DelayReply(100 * MS));
+    let redlock = nodes.builder().timeout(150 * MS).build().unwrap();
+    let results = burst(&redlock, "r").await;
+    let acquired = results.iter().filter(|result| result.is_ok()).count();
+    // One more request is sent anyway, in case the node has sped up.
+    assert_eq!(nodes.memory(0).calls().acquire, acquired as u64 + 1);
+}
+
+/// The background task runs queued attempts even if their callers aren't being polled.
+#[tokio::test(start_paused = true)]
+async fn queued_attempts_report_grants_that_expired_unclaimed() {
+    let nodes = Nodes::new(1);
+    let redlock = nodes.redlock();
+    nodes.0[0].set_rule(|_, _| Fault::DelayReply(MS));
+    let mut calls = pin!(burst(&redlock, "r"));
+    assert!(futures::poll!(&mut calls).is_pending());
+    sleep(2 * SECOND).await;
+    for result in calls.await {
+        let Err(Error::TooSlow(report)) = result else {
+            panic!("{result:?}")
+        };
+        assert_eq!(report.granted(), 1);
+    }
 }
 
 /// New calls aren't failed by an earlier request's stale timeout. A timeout that elapses while the

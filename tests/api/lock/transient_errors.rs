@@ -51,6 +51,17 @@ async fn timeout_behind_another_holder_is_transient() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn misconfiguration_is_not_reported_as_timeout() {
+    let nodes = Nodes::new(1);
+    let redlock = nodes.redlock();
+    fail_all_requests(&nodes, 0, FailureKind::Misconfigured);
+    for timeout in [Duration::ZERO, SECOND] {
+        let error = redlock.lock("r").timeout(timeout).await.unwrap_err();
+        assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn invalid_name_and_lost_lock_are_not_transient() {
     let redlock = Nodes::new(1).redlock();
     assert!(!redlock.lock("").await.unwrap_err().is_transient());
