@@ -119,6 +119,80 @@ async fn unpolled_waiter_is_skipped_after_remote_release() {
     nodes.assert_clean(&local).await;
 }
 
+/// The unpolled waiter's last attempt failed, so the next waiter assumes an ongoing outage.
+#[tokio::test(start_paused = true)]
+async fn unpolled_waiter_is_skipped_despite_long_retry_delay() {
+    let nodes = Nodes::new(1);
+    let lock = nodes.redlock().lock("r").retry(Retry::fixed(60 * SECOND));
+    nodes.memory(0).crash();
+    let mut idle = lock.clone().into_future();
+    assert!(futures::poll!(&mut idle).is_pending());
+    nodes.memory(0).restart();
+    drop(lock.timeout(SECOND).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelling_skipped_waiter_does_not_pass_on_local_lock_again() {
+    let nodes = Nodes::new(1);
+    let lock = nodes.redlock().lock("r");
+    let guard = lock.acquire().await.unwrap();
+    let mut skipped = lock.clone().into_future();
+    assert!(futures::poll!(&mut skipped).is_pending());
+    guard.release().await;
+    let _holder = lock.acquire().await.unwrap();
+
+    drop(skipped);
+    nodes.memory(0).reset_calls();
+    lock.timeout(100 * MS).await.unwrap_err();
+    assert_eq!(
+        nodes.memory(0).calls().acquire,
+        0,
+        "the call should have queued behind the local holder"
+    );
+}
+
+/// A task that is waiting for a notification has no reason to run, but it hasn't stalled.
+#[tokio::test(start_paused = true)]
+async fn sleeping_waiter_is_not_skipped() {
+    let nodes = Nodes::new(1);
+    let guard = nodes.redlock().lock("r").ttl(60 * SECOND).await.unwrap();
+    let lock = nodes.redlock().lock("r");
+    let first = tokio::spawn(lock.acquire());
+    sleep(10 * MS).await;
+
+    nodes.memory(0).reset_calls();
+    lock.timeout(2 * SECOND).await.unwrap_err();
+    assert_eq!(
+        nodes.memory(0).calls().subscribe,
+        0,
+        "the second task should have stayed in the queue"
+    );
+    guard.release().await;
+    drop(first.await.unwrap().unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_is_not_skipped_after_process_pause() {
+    let lock = Nodes::new(1).redlock().lock("r").ttl(10 * SECOND);
+    let guard = lock.acquire().await.unwrap();
+    let mut first = lock.clone().into_future();
+    let mut second = lock.into_future();
+    assert!(futures::poll!(&mut first).is_pending());
+    assert!(futures::poll!(&mut second).is_pending());
+    guard.release().await;
+
+    // The second task's stall check runs just before the pause, and again immediately after it.
+    sleep(SECOND).await;
+    assert!(futures::poll!(&mut second).is_pending());
+    sleep(5 * SECOND).await;
+    assert!(
+        futures::poll!(&mut second).is_pending(),
+        "the second task jumped the queue"
+    );
+    first.await.unwrap().release().await;
+    second.await.unwrap().release().await;
+}
+
 #[test]
 fn waiter_on_dropped_or_idle_runtime_does_not_block_other_runtimes() {
     for shut_down in [false, true] {
@@ -153,26 +227,28 @@ fn waiter_on_dropped_or_idle_runtime_does_not_block_other_runtimes() {
 /// background task belongs to an idle runtime.
 #[test]
 fn stalled_release_blocks_queue_only_temporarily() {
-    let first = paused_runtime();
-    let second = paused_runtime();
-    let redlock = {
-        let _enter = first.enter();
-        let builder = Redlock::builder()
-            .nodes(MemoryNode::cluster(3))
-            .ttl(500 * MS);
-        builder
-            .node_timeout(50 * MS)
-            .renewal(Renewal::off())
-            .build()
-            .unwrap()
-    };
-    drop(first.block_on(redlock.lock("r").into_future()).unwrap());
-    second.block_on(async {
-        let start = Instant::now();
-        let next = redlock.lock("r").timeout(20 * SECOND).await.unwrap();
-        assert!(start.elapsed() < 10 * SECOND, "{:?}", start.elapsed());
-        drop(next);
-    });
+    for abandon in [drop, std::mem::forget] {
+        let first = paused_runtime();
+        let second = paused_runtime();
+        let redlock = {
+            let _enter = first.enter();
+            let builder = Redlock::builder()
+                .nodes(MemoryNode::cluster(3))
+                .ttl(500 * MS);
+            builder
+                .node_timeout(50 * MS)
+                .renewal(Renewal::off())
+                .build()
+                .unwrap()
+        };
+        abandon(first.block_on(redlock.lock("r").into_future()).unwrap());
+        second.block_on(async {
+            let start = Instant::now();
+            let next = redlock.lock("r").timeout(20 * SECOND).await.unwrap();
+            assert!(start.elapsed() < 10 * SECOND, "{:?}", start.elapsed());
+            drop(next);
+        });
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -438,4 +514,17 @@ async fn waiter_acquires_as_soon_as_leaked_guard_expires() {
     sleep(600 * MS).await;
     let _next = lock.await.unwrap();
     assert!(start.elapsed() <= 10_005 * MS, "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_that_queued_during_attempt_acquires_as_soon_as_leaked_guard_expires() {
+    let nodes = Nodes::new(1);
+    nodes.script(0, RequestKind::Acquire, Fault::DelayReply(MS));
+    // The lock expires halfway between two of the waiter's stall checks.
+    let lock = nodes.redlock().lock("r").ttl(10_500 * MS);
+    let start = Instant::now();
+    let leak = async { std::mem::forget(lock.acquire().await.unwrap()) };
+    let ((), next) = futures::join!(leak, lock.acquire());
+    assert!(next.unwrap().is_valid());
+    assert!(start.elapsed() <= 10_505 * MS, "{:?}", start.elapsed());
 }

@@ -18,6 +18,7 @@ mod fence_holders;
 mod fencing;
 mod handle;
 mod holding;
+mod inherited_waits;
 mod local_lock;
 mod multi_lock;
 mod naming;

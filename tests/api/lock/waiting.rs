@@ -50,7 +50,10 @@ async fn reaching_quorum_resets_retry_count() {
         .unwrap()
         .attempts(4)
         .unwrap();
-    let waiting = tokio::spawn(async move { redlock.lock("r").retry(retry).await });
+    let waiting = tokio::spawn(redlock.lock("r").retry(retry).into_future());
+    // A task in the local queue sends no requests, but keeps its own count.
+    let queued_retry = retry.attempts(6).unwrap();
+    let queued = tokio::spawn(redlock.lock("r").retry(queued_retry).into_future());
     for _ in 0..8 {
         sleep(500 * MS).await;
         (0..2).for_each(|node| nodes.memory(node).crash());
@@ -58,6 +61,7 @@ async fn reaching_quorum_resets_retry_count() {
         (0..2).for_each(|node| nodes.memory(node).restart());
     }
     drop(waiting.await.unwrap().unwrap());
+    drop(queued.await.unwrap().unwrap());
 }
 
 #[tokio::test(start_paused = true)]
