@@ -583,3 +583,34 @@ async fn long_wait_is_reported_every_30_seconds_with_holder() {
         [(30 * SECOND, owner()), (60 * SECOND, owner())]
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn long_wait_is_a_warning_once_for_locks_and_never_for_followers() {
+    #[derive(Debug, Default)]
+    struct WarningFlags(Mutex<Vec<bool>>);
+
+    impl Observer for WarningFlags {
+        fn event(&self, event: &Event<'_>) {
+            if let EventKind::LongWait { is_warning, .. } = event.kind {
+                self.0.lock().unwrap().push(is_warning);
+            }
+        }
+    }
+
+    let nodes = Nodes::new(1);
+    let _guard = nodes.redlock().lock("r").ttl(600 * SECOND).await.unwrap();
+    let flags = Arc::<WarningFlags>::default();
+    let take_flags = || mem::take(&mut *flags.0.lock().unwrap());
+    let redlock = nodes
+        .builder()
+        .observer(Arc::clone(&flags))
+        .build()
+        .unwrap();
+
+    redlock.lock("r").timeout(65 * SECOND).await.unwrap_err();
+    assert_eq!(take_flags(), [true, false]);
+
+    let _follower = redlock.leader("r").spawn();
+    sleep(65 * SECOND).await;
+    assert_eq!(take_flags(), [false, false]);
+}

@@ -211,6 +211,17 @@ async fn slow_node_decides_split_vote() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn timeout_names_no_holder_if_permit_is_split_between_clients() {
+    let nodes = Nodes::new(2);
+    let permit = nodes.redlock().semaphore("s", 1).acquire().await.unwrap();
+    nodes.memory(1).evict(permit.resource());
+    nodes.occupy([1], permit.resource().as_str(), SECOND).await;
+    let semaphore = nodes.redlock().semaphore("s", 1).timeout(100 * MS);
+    let error = semaphore.acquire().await.unwrap_err();
+    assert!(error.report().unwrap().holder().is_none(), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn crashed_holders_permit_expires_after_ttl() {
     let nodes = Nodes::new(3);
     let local = nodes.redlock();
@@ -307,6 +318,21 @@ async fn waiter_survives_quorum_loss() {
     sleep(SECOND).await;
     (0..2).for_each(|node| nodes.memory(node).restart());
     assert!(waiting.await.unwrap().is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_falls_back_to_attempts_when_reads_fail() {
+    let nodes = Nodes::new(1);
+    let semaphore = |owner| process(&nodes, owner).semaphore("s", 1);
+    let permit = semaphore("a").acquire().await.unwrap();
+    let waiting = tokio::spawn(semaphore("b").timeout(30 * SECOND).acquire());
+    sleep(5 * SECOND).await;
+    nodes.0[0].set_rule(|operation, _| match operation {
+        RequestKind::Inspect => Fault::Hang,
+        _ => Fault::None,
+    });
+    permit.release().await;
+    drop(waiting.await.unwrap().unwrap());
 }
 
 #[tokio::test(start_paused = true)]
