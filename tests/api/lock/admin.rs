@@ -210,6 +210,19 @@ async fn reset_reports_removed_keys_and_notifies_waiters() {
     assert_eq!((noop_reset.removed(), noop_reset.is_complete()), (0, true));
 }
 
+/// The node timeout leaves time for one request per holder, but not for one per removed key.
+#[tokio::test(start_paused = true)]
+async fn reset_of_two_holders_completes_on_high_latency_nodes() {
+    let nodes = Nodes::new(5);
+    nodes.occupy([1, 3], "r", SECOND).await;
+    let _guard = nodes.redlock().lock("r").await.unwrap();
+    for node in &nodes.0 {
+        node.set_rule(|_, _| Fault::DelayRequest(20 * MS));
+    }
+    let reset = nodes.redlock().reset("r").await.unwrap();
+    assert_eq!((reset.removed(), reset.is_complete()), (5, true), "{reset}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn extend_fails_after_reset() {
     let nodes = Nodes::new(3);
@@ -383,6 +396,8 @@ fn admin_calls_fail_without_runtime() {
     ));
     let inspected = futures::executor::block_on(redlock.inspect("r"));
     assert!(matches!(inspected, Err(Error::NoRuntime(_))));
+    let reset = futures::executor::block_on(redlock.reset("r"));
+    assert!(matches!(reset, Err(Error::NoRuntime(_))));
 }
 
 /// A reset removes the lock even if an extension restores the key on the first nodes before the

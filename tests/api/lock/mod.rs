@@ -17,6 +17,7 @@ mod fence_counters;
 mod fence_holders;
 mod fencing;
 mod handle;
+mod health_check;
 mod holding;
 mod inherited_waits;
 mod local_lock;

@@ -1,8 +1,9 @@
 //! Tests owner labels, caller-supplied tokens and key prefixes against in-memory nodes.
 
 use futures::{FutureExt, StreamExt};
+use redlock_testkit::MemoryNode;
 use redlocks::{
-    Error,
+    Error, Redlock,
     admin::LockState,
     node::{Resource, Token},
 };
@@ -96,6 +97,16 @@ async fn try_acquire_with_token_uses_given_token() {
             .as_bytes(),
         b"job 4712"
     );
+}
+
+#[tokio::test]
+async fn single_node_requires_exactly_one_node_regardless_of_key_prefix() {
+    for (count, prefix) in [(1, ""), (1, "app:"), (3, "")] {
+        let builder = Redlock::builder().nodes(MemoryNode::cluster(count));
+        let redlock = builder.key_prefix(prefix).build().unwrap();
+        let node = redlock.single_node::<MemoryNode>();
+        assert_eq!(node.is_some(), count == 1, "{count} nodes, {prefix:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

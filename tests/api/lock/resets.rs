@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use redlock_testkit::{Fault, RequestKind};
+use redlock_testkit::{Fault, MockLockNode, RequestKind};
 use redlocks::{
     Error, Guard, LossReason, Redlock, Renewal,
-    node::{Delivery, FailureKind},
+    node::{Capability, Delivery, FailureKind, NodeInfo, Token, Vote},
 };
 use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::{
@@ -85,6 +85,23 @@ async fn reset_all_removes_lock_despite_concurrent_extensions() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn reset_is_incomplete_if_the_key_keeps_reappearing() {
+    let token = Token::from_bytes(*b"holder").unwrap();
+    let mut node = MockLockNode::new();
+    node.expect_label().return_const("a".to_owned());
+    node.expect_info()
+        .return_const(NodeInfo::new().with(Capability::Admin));
+    node.expect_reset().return_const(Ok(Some(token)));
+    // Every release finds that the key has been restored.
+    node.expect_call().returning(|_| Ok(Vote::granted().into()));
+
+    let redlock = Redlock::builder().node(node).build().unwrap();
+    let reset = redlock.reset("r").await.unwrap();
+    assert!(!reset.is_complete(), "{reset}");
+    assert!(reset.to_string().contains("keeps renewing"), "{reset}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn unresponsive_node_does_not_stall_reset_all() {
     let nodes = Nodes::new(3);
     let redlock = nodes
@@ -108,7 +125,7 @@ async fn unresponsive_node_does_not_stall_reset_all() {
         .filter_map(|result| result.as_ref().err())
         .count();
     assert_eq!(results.len() - errors, 200);
-    assert!((1..=3).contains(&errors), "{errors} errors");
+    assert_eq!(errors, 1, "only the first failure should be reported");
     assert_eq!(
         nodes.memory(0).keys().len() + nodes.memory(1).keys().len(),
         0
@@ -118,6 +135,37 @@ async fn unresponsive_node_does_not_stall_reset_all() {
         "local holders must be notified"
     );
     nodes.memory(2).resume();
+}
+
+#[tokio::test(start_paused = true)]
+async fn reset_all_reports_a_failed_listing() {
+    let nodes = Nodes::new(3);
+    nodes.script(1, RequestKind::List, DOWN);
+    let results: Vec<_> = nodes.redlock().reset_all("r").unwrap().collect().await;
+    assert!(
+        matches!(&results[..], [Err(error)] if error.label() == "b"),
+        "{results:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn reset_all_stops_skipping_a_node_once_it_recovers() {
+    let nodes = Nodes::new(3);
+    // Each node lists a different lock, 10 ms after the previous node.
+    for (node, resource, millis) in [(0, "r1", 10), (1, "r2", 20), (2, "r3", 30)] {
+        nodes.occupy([node], resource, SECOND).await;
+        nodes.script(node, RequestKind::List, Fault::DelayReply(millis * MS));
+    }
+    // The second node fails to delete `r1`, but recovers in time for `r2`.
+    nodes.script(1, RequestKind::Release, DOWN);
+    let mut results = nodes.redlock().reset_all("r").unwrap();
+    results.next().await.unwrap().unwrap();
+    results.next().await.unwrap().unwrap_err();
+
+    // A renewal restores `r3` there, too late for the node's own listing.
+    nodes.occupy([1], "r3", SECOND).await;
+    assert!(results.all(async |result| result.is_ok()).await);
+    assert_eq!(nodes.count_keys(), 0);
 }
 
 /// `reset_all` only removes the tokens that it listed.
@@ -250,6 +298,23 @@ async fn reset_of_one_resource_invalidates_multi_lock() {
         nodes.tokens("a").iter().all(Option::is_none),
         "the other resource must be released"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_survives_reset_all_if_a_quorum_fails_to_delete_it() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let guard = redlock.lock("r").await.unwrap();
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
+    for node in &nodes.0[..2] {
+        node.set_rule(|kind, _| match kind {
+            RequestKind::Release => DOWN,
+            _ => Fault::None,
+        });
+    }
+    let results: Vec<_> = redlock.reset_all("r").unwrap().collect().await;
+    assert_eq!(results.iter().flatten().count(), 1, "{results:?}");
+    assert!(guard.is_valid());
 }
 
 /// A lock survives a reset that reaches only a minority, because a quorum still has its key.
