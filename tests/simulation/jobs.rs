@@ -53,7 +53,13 @@ fn job_fails_in_outage_once_window_or_retries_run_out() {
     fleet.nodes()[0].crash();
     let job = fleet.process().once("report", 1, 30 * SECOND);
     let no_retry = job.clone().configure_lock(|lock| lock.retry(Retry::none()));
-    for (job, expected) in [(job, 30 * SECOND), (no_retry, Duration::ZERO)] {
+    // A short window doesn't reduce the default policy's five seconds.
+    let short_window = fleet.process().once("report", 1, SECOND);
+    for (job, expected) in [
+        (job, 30 * SECOND),
+        (short_window, 5 * SECOND),
+        (no_retry, Duration::ZERO),
+    ] {
         let assert_error = |result| assert!(matches!(result, Err(Error::Unavailable(_))));
         let elapsed = fleet.time(job.run(async |_| ()).map(assert_error));
         assert!(

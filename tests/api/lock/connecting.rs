@@ -110,6 +110,24 @@ async fn connect_time_is_excluded_from_node_timeout_for_reads() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn job_is_marked_done_even_if_reconnecting_outlasts_node_timeout() {
+    let builder = Redlock::builder().node(ConnectingNode {
+        inner: MemoryNode::named("a"),
+        connect_delay: Some(200 * MS),
+        is_connected: AtomicBool::new(false),
+    });
+    let redlock = builder.node_timeout(50 * MS).build().unwrap();
+    let node = redlock.single_node::<ConnectingNode>().unwrap();
+    let job = redlock.once("job", 1, 60 * SECOND);
+    let (_guard, mark) = job.acquire().await.unwrap().unwrap();
+
+    node.is_connected.store(false, Ordering::SeqCst);
+    let start = Instant::now();
+    mark.set().await.unwrap();
+    assert_eq!(start.elapsed(), 200 * MS);
+}
+
+#[tokio::test(start_paused = true)]
 async fn unconnected_minority_does_not_delay_acquire() {
     for other in [None, Some(Duration::ZERO)] {
         let redlock = redlock([other, Some(200 * MS), Some(300 * MS)]);

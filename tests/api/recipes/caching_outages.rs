@@ -58,6 +58,25 @@ async fn cache_outage_releases_held_lock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn notified_waiter_resumes_polling_if_cache_is_unresponsive() {
+    let setup = Setup::new();
+    // The minimum hold time keeps the waiter from acquiring the lock.
+    let first = setup
+        .request()
+        .configure_lock(|lock| lock.min_hold(800 * MS));
+    let waiter = setup.request().cache_timeout(MS);
+    let outage = async {
+        sleep(50 * MS).await;
+        setup.cache.fault_reads(CacheFault::Hang);
+        sleep(500 * MS).await;
+        setup.cache.fault_reads(CacheFault::None);
+    };
+    let (first, waiter, ()) = tokio::join!(setup.get(first), setup.get(waiter), outage);
+    assert_eq!((value(&first), value(&waiter)), ("1", "1"));
+    assert!(setup.cache.reads() < 30, "{} reads", setup.cache.reads());
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_quorum_times_out_without_computing() {
     let setup = Setup::new();
     setup.nodes.memory(0).crash();
