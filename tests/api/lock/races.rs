@@ -213,6 +213,47 @@ fn run_with_timeout<T: Send + 'static>(
         .expect("the test hung or panicked")
 }
 
+/// A runtime that collects spawned tasks for the test to poll.
+#[derive(Debug)]
+struct ManualRuntime(TokioRuntime, mpsc::Sender<BoxFuture<'static, ()>>);
+
+impl Runtime for ManualRuntime {
+    fn now(&self) -> Moment {
+        self.0.now()
+    }
+
+    fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()> {
+        self.0.sleep_until(deadline)
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
+        self.1.send(task).map_err(|_| NoRuntime)
+    }
+}
+
+#[test]
+fn waker_can_drop_election_task_during_step_down_without_deadlock() {
+    run_with_timeout(30 * SECOND, || {
+        let tokio = paused_runtime();
+        let _inside = tokio.enter();
+        let (tasks_tx, tasks_rx) = mpsc::channel();
+        let runtime = ManualRuntime(TokioRuntime::new(), tasks_tx);
+        let redlock = Nodes::new(1).builder().runtime(runtime).build().unwrap();
+        let leadership = redlock.leader("l").spawn();
+
+        let mut election = tasks_rx.recv().unwrap();
+        let task = Arc::new(DroppingWaker(Mutex::default()));
+        let waker = Waker::from(Arc::clone(&task));
+        let poll = election.poll_unpin(&mut Context::from_waker(&waker));
+        assert!(poll.is_pending());
+        *task.0.lock().unwrap() = Some(election);
+
+        let term = leadership.term().unwrap();
+        leadership.step_down(&term);
+        assert!(!term.is_valid());
+    });
+}
+
 #[test]
 fn loss_signal_waker_can_drop_its_task_without_deadlock() {
     run_with_timeout(30 * SECOND, || {

@@ -7,7 +7,12 @@ use std::sync::{
 };
 
 use futures::{FutureExt, StreamExt};
-use redlocks::{Error, Redlock, recipes::Term};
+use redlock_testkit::{Fault, RequestKind};
+use redlocks::{
+    Error, Redlock,
+    node::{Capability, Delivery, FailureKind},
+    recipes::Term,
+};
 use tokio::{
     sync::oneshot,
     task::JoinHandle,
@@ -105,6 +110,43 @@ async fn quorum_loss_ends_term_but_not_election() {
         sleep(5 * SECOND).await;
     }
     tasks.iter().for_each(JoinHandle::abort);
+}
+
+#[tokio::test(start_paused = true)]
+async fn former_leader_keeps_campaigning_after_auth_failure() {
+    let nodes = Nodes::new(1);
+    let auth_failure = Fault::Fail {
+        kind: FailureKind::Misconfigured,
+        delivery: Delivery::NotSent,
+    };
+    nodes.0[0].script(RequestKind::Acquire, [Fault::None, auth_failure]);
+    let terms = AtomicU32::new(0);
+    let body = async |_| _ = terms.fetch_add(1, Ordering::SeqCst);
+    process(&nodes, "one")
+        .leader("l")
+        .run_with_shutdown(sleep(2500 * MS), body)
+        .await
+        .unwrap();
+    assert_eq!(terms.into_inner(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn former_leader_leaves_election_if_fencing_becomes_unsupported() {
+    let nodes = Nodes::new(1);
+    let body = async |_| nodes.memory(0).disable(Capability::Fencing);
+    let result = process(&nodes, "one")
+        .leader("l")
+        .run_with_shutdown(sleep(10 * SECOND), body)
+        .await;
+    assert!(matches!(result, Err(Error::Config(_))), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn current_leader_is_undecided_with_no_quorum() {
+    let nodes = Nodes::new(3);
+    (0..2).for_each(|node| nodes.memory(node).crash());
+    let result = nodes.redlock().leader("l").current_leader().await;
+    assert!(matches!(result, Err(Error::Undecided(_))), "{result:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -114,7 +114,9 @@ async fn elected_waits_for_next_term_after_loss() {
 async fn node_errors_reach_every_caller_and_election_continues() {
     let nodes = nodes_failing_auth_for(15 * SECOND);
     let leadership = spawn(&nodes, "a");
+    let start = Instant::now();
     let (first, second) = tokio::join!(leadership.elected(), leadership.elected());
+    assert!(start.elapsed().is_zero(), "a caller missed the first error");
     for result in [first, second, leadership.elected().await] {
         assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
     }
@@ -125,6 +127,14 @@ async fn node_errors_reach_every_caller_and_election_continues() {
         errors += 1;
         assert!(errors <= 15, "got more than one error per second");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn elected_returns_unreported_error_during_retry_delay() {
+    let leadership = spawn(&nodes_failing_auth_for(500 * MS), "a");
+    sleep(100 * MS).await;
+    let result = leadership.elected().await;
+    assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
 }
 
 #[tokio::test(start_paused = true)]
