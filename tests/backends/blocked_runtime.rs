@@ -179,7 +179,8 @@ async fn key_restored_by_backup_thread_does_not_outlive_release() {
     proxy.set(Direction::Requests, Flow::Pass);
     let sets = servers[2].calls("set").unwrap();
     assert!(guard.release().await.is_released());
-    sleep(300 * MS).await;
+    let is_flushed = redlock.flush(300 * MS).await;
+    assert!(!is_flushed, "the backup thread's release is still pending");
     proxy.deliver();
     wait_until("the key is restored", async || {
         servers[2].calls("set").unwrap() > sets
