@@ -4,6 +4,7 @@ mod admin;
 mod admission;
 mod attempts;
 mod background_task;
+mod backup_renewal;
 mod cancel_safety;
 mod cleanup;
 mod config_errors;
