@@ -28,3 +28,21 @@ impl SharedState {
         state
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unused_states_do_not_accumulate() {
+        let states = SharedState::default();
+        let state = |name: &str| states.get::<u8>(&name.try_into().unwrap());
+        let in_use = state("in use");
+        for number in 0..1000 {
+            drop(state(&number.to_string()));
+        }
+        let entries = locked(&states.0).len();
+        assert!(entries < 100, "{entries} entries");
+        assert!(Arc::ptr_eq(&in_use, &state("in use")));
+    }
+}
