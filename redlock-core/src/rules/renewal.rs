@@ -163,6 +163,12 @@ mod tests {
     }
 
     #[test]
+    fn custom_interval_is_at_least_a_millisecond() {
+        let schedule = schedule(Renewal::every(Duration::from_nanos(1)), 100 * MS);
+        assert_eq!(schedule, Ok(Some(RenewalSchedule { interval: MS })));
+    }
+
+    #[test]
     fn jitter_shortens_interval_and_retry_delay() {
         let schedule = RenewalSchedule {
             interval: 1000 * MS,

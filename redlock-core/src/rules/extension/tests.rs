@@ -226,6 +226,8 @@ fn responses_after_release_are_ignored() {
         respond(&mut lock, &mut extension, &responses, at(300)),
         ExtensionStep::Ignored
     );
+    let step = lock.on_extension_timeout(&mut extension, at(VALIDITY));
+    assert_eq!(step, ExtensionStep::Ignored);
     assert!(!lock.is_valid(at(301)));
 }
 
@@ -322,6 +324,7 @@ fn restored_key_expires_with_others_and_does_not_count_as_vote() {
     );
 
     assert_eq!(lock.on_late_response(2, GRANTED), LateResponse::Keep);
+    assert_eq!(lock.restore_key(&mut extension, at(160)), None);
     assert_eq!(lock.confirmed(), nodes([0, 1]));
     assert_eq!(lock.may_have_key(), nodes([0, 1, 2]));
     let mut next = lock.extend(ttl(1000), at(200)).unwrap();
@@ -331,6 +334,17 @@ fn restored_key_expires_with_others_and_does_not_count_as_vote() {
         nodes([0, 1, 2]),
         "restored key should count in the next extension"
     );
+}
+
+#[test]
+fn key_restored_by_short_extension_lasts_as_long_as_the_lock() {
+    let mut lock = held_lock();
+    lock.on_late_response(2, GRANTED);
+    let mut extension = lock.extend(ttl(100), at(0)).unwrap();
+    let responses = [(2, NOT_HELD), (0, GRANTED), (1, GRANTED)];
+    respond(&mut lock, &mut extension, &responses, at(10));
+    let restore = lock.restore_key(&mut extension, at(10)).unwrap();
+    assert_eq!(restore.ttl, ttl(VALIDITY - 10));
 }
 
 #[test]
@@ -420,6 +434,17 @@ fn key_restored_after_failed_extension_counts_in_next_extension() {
     assert_eq!(lock.restored(), NodeSet::EMPTY);
 }
 
+/// With multiple resources, the node may have set some of the keys despite refusing.
+#[test]
+fn release_includes_node_that_refused_restore_after_failed_extension() {
+    let mut lock = held_lock();
+    let mut extension = fail_to_extend(&mut lock);
+    lock.on_late_extension_response(&mut extension, 1, GRANTED);
+    lock.restore_key(&mut extension, at(120)).unwrap();
+    lock.on_late_response(2, HELD_BY_ANOTHER);
+    assert_eq!(lock.finish(), Some(nodes([0, 1, 2])));
+}
+
 #[test]
 fn restored_keys_do_not_undo_concurrent_reset() {
     let (mut lock, mut next) = restored_after_failure();
@@ -477,6 +502,14 @@ fn resumed_lease_must_be_extended_before_it_expires() {
     let (lock, step) = resumed(Timing::new(Drift::default()), None, VALIDITY);
     assert_eq!(step, ExtensionStep::Unchanged(RoundOutcome::TooLate));
     assert_eq!(lock.end(), None, "the nodes may still have the key");
+}
+
+#[test]
+fn lease_with_unknown_expiry_can_expire_once_adopted() {
+    let (mut lock, _) = resumed(Timing::new(Drift::default()), None, 1);
+    let mut extension = lock.extend(ttl(1000), at(900)).unwrap();
+    lock.on_extension_response(&mut extension, 0, GRANTED, at(VALIDITY));
+    assert_eq!(lock.end(), Some(LockEnd::Lost(LossReason::Expired)));
 }
 
 #[test]
