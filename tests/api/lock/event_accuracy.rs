@@ -117,6 +117,20 @@ async fn key_restored_after_into_lease_emits_no_event() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn key_is_only_reported_as_restored_if_the_node_grants_it() {
+    for (fault, events) in [(Fault::None, 1), (Fault::Refuse, 0), (DOWN, 0)] {
+        let nodes = Nodes::new(3);
+        let (redlock, log) = observed_client(nodes.builder());
+        let guard = redlock.lock("r").await.unwrap();
+        nodes.memory(0).evict(guard.resource());
+        nodes.script(0, RequestKind::Acquire, fault);
+        guard.extend(SECOND).await.unwrap();
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
+        assert_eq!(log.count("restored"), events, "{fault:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn admin_requests_report_failed_nodes() {
     let nodes = Nodes::new(3);
     let (redlock, log) = observed_client(nodes.builder());

@@ -344,6 +344,30 @@ async fn extension_with_no_quorum_reports_unavailable_not_contended() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn failed_extension_reports_every_node_error() {
+    let nodes = Nodes::new(3);
+    let guard = nodes.redlock().lock("r").await.unwrap();
+    (0..3).for_each(|node| nodes.memory(node).crash());
+    let error = guard.extend(SECOND).await.unwrap_err();
+    for node in error.report().unwrap().nodes() {
+        let kind = node.error().map(NodeError::kind);
+        assert_eq!(kind, Some(FailureKind::Unreachable), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn extension_stops_waiting_for_nodes_before_lock_expires() {
+    let nodes = Nodes::new(1);
+    let guard = nodes.redlock().lock("r").await.unwrap();
+    let expiry = Instant::now() + guard.remaining();
+    nodes.memory(0).hang();
+    sleep(VALIDITY - 30 * MS).await;
+    let error = guard.extend(SECOND).await.unwrap_err();
+    assert!(matches!(error, Error::Lost { .. }), "{error}");
+    assert!(Instant::now() < expiry, "the loss was reported too late");
+}
+
+#[tokio::test(start_paused = true)]
 async fn extension_granted_after_expiry_loses_lock() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();

@@ -20,7 +20,7 @@ use redlocks::{
     runtime::{Moment, NoRuntime, Runtime, TokioRuntime},
 };
 use redlocks_tests::FLUSH_TIMEOUT;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::support::{MS, Nodes, SECOND, paused_runtime};
 
@@ -184,6 +184,25 @@ async fn lock_detached_while_queued_for_renewal_is_not_released() {
     drop(leases);
 }
 
+/// A queued renewal waits for a free slot only until its lock has two node timeouts left.
+#[tokio::test(start_paused = true)]
+async fn queued_renewals_exceed_concurrency_limit_when_time_runs_short() {
+    let nodes = Nodes::new(1);
+    let builder = nodes.builder().ttl(SECOND).node_timeout(250 * MS);
+    let redlock = builder.build().unwrap();
+    let mut guards = Vec::new();
+    for number in 0..200 {
+        nodes.script(0, RequestKind::Extend, Fault::DelayReply(240 * MS));
+        guards.push(redlock.lock(format!("r{number}")).await.unwrap());
+    }
+    sleep(450 * MS).await;
+    assert_eq!(nodes.memory(0).calls().extend, 128);
+    sleep(50 * MS).await;
+    assert_eq!(nodes.memory(0).calls().extend, 200);
+    sleep(SECOND / 2).await;
+    assert!(guards.iter().all(Guard::is_valid));
+}
+
 /// A waker that panics, as it might after its executor has shut down.
 struct PanickingWaker;
 
@@ -306,6 +325,39 @@ fn loss_signal_waker_can_check_the_lock_without_deadlock() {
     assert_eq!(is_valid_rx.try_recv(), Ok(false));
 }
 
+#[test]
+fn renewal_task_waker_can_drop_a_guard_without_deadlock() {
+    struct DropsGuard(Mutex<Option<Guard>>);
+
+    impl Wake for DropsGuard {
+        fn wake(self: Arc<Self>) {
+            // Unlock first, because the release invokes this waker again.
+            let guard = self.0.lock().unwrap().take();
+            drop(guard);
+        }
+    }
+
+    run_with_timeout(30 * SECOND, || {
+        paused_runtime().block_on(async {
+            let (tasks, spawned) = mpsc::channel();
+            let runtime = ManualRuntime(TokioRuntime::new(), tasks);
+            let redlock = Nodes::new(1).builder().runtime(runtime).build().unwrap();
+            let guard = redlock.lock("dropped").await.unwrap();
+            let loss = guard.loss_signal();
+            let waker = Waker::from(Arc::new(DropsGuard(Mutex::new(Some(guard)))));
+            let mut task = spawned.recv().unwrap();
+            // Let the task go idle before giving it the waker.
+            assert!(timeout(MS, &mut task).await.is_err());
+            let poll = task.poll_unpin(&mut Context::from_waker(&waker));
+            assert!(poll.is_pending());
+            assert!(loss.is_valid());
+
+            let _due_sooner = redlock.lock("r").ttl(SECOND).await.unwrap();
+            assert!(!loss.is_valid(), "the renewal task was not woken");
+        });
+    });
+}
+
 #[tokio::test(start_paused = true)]
 async fn panicking_waker_does_not_affect_other_locks_and_tasks() {
     let nodes = Nodes::new(3);
@@ -329,6 +381,18 @@ async fn panicking_waker_does_not_affect_other_locks_and_tasks() {
     sleep(10 * SECOND).await;
     assert!(kept.is_valid(), "renewal stopped for the unrelated lock");
     assert_eq!(nodes.count_keys(), 3, "the lost lock was not released");
+}
+
+#[tokio::test(start_paused = true)]
+async fn panicking_waker_does_not_interrupt_release() {
+    let nodes = Nodes::new(3);
+    let guard = renewing_client(&nodes).lock("r").await.unwrap();
+    let loss = guard.loss_signal();
+    let mut waiting = loss.lost().boxed();
+    let waker = Waker::from(Arc::new(PanickingWaker));
+    let poll = waiting.poll_unpin(&mut Context::from_waker(&waker));
+    assert!(poll.is_pending());
+    assert!(guard.release().await.is_released());
 }
 
 /// The renewal task yields to other tasks even if the nodes always respond immediately.

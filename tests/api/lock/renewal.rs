@@ -174,6 +174,29 @@ async fn failed_renewal_is_retried_and_leaves_lock_unchanged() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn failed_renewal_is_retried_without_waiting_for_node_timeout() {
+    let nodes = Nodes::new(1);
+    let builder = nodes.builder().ttl(SECOND).node_timeout(400 * MS);
+    let guard = builder.build().unwrap().lock("r").await.unwrap();
+    nodes.memory(0).crash();
+    sleep(900 * MS).await;
+    nodes.memory(0).restart();
+    sleep(SECOND).await;
+    guard.check().unwrap();
+}
+
+/// The slow node would refuse the renewal, making it look as if a majority had lost the key.
+#[tokio::test(start_paused = true)]
+async fn renewal_does_not_overtake_slow_acquire_request() {
+    let nodes = Nodes::new(3);
+    nodes.script(2, RequestKind::Acquire, Fault::DelayRequest(500 * MS));
+    let guard = renewing_client(&nodes).lock("r").await.unwrap();
+    nodes.memory(0).evict(&resource());
+    sleep(2 * SECOND).await;
+    guard.check().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn next_renewal_detects_quorum_loss() {
     let nodes = Nodes::new(3);
     let redlock = renewing_client(&nodes);
@@ -246,6 +269,16 @@ async fn lock_is_lost_at_max_hold() {
     sleep(SECOND).await;
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_some());
+}
+
+/// Further renewals would only make other clients wait longer if the holder crashed.
+#[tokio::test(start_paused = true)]
+async fn renewal_stops_once_validity_reaches_max_hold() {
+    let nodes = Nodes::new(1);
+    let redlock = renewing_client(&nodes);
+    let guard = redlock.lock("r").max_hold(1200 * MS).await.unwrap();
+    assert_eq!(guard.lost().await, LossReason::MaxHoldExceeded);
+    assert_eq!(nodes.memory(0).calls().extend, 1);
 }
 
 #[tokio::test(start_paused = true)]

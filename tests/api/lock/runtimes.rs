@@ -187,6 +187,9 @@ fn timer_from_idle_runtime_wakes_task_on_another_runtime() {
         clock.sleep_until(clock.now().saturating_add(SECOND))
     };
     assert_pending_on(&second, &mut timer);
+    // Moving to another runtime must not fire the timer early.
+    assert_pending_on(&first, &mut timer);
+    assert_pending_on(&second, &mut timer);
     let limit = || tokio::time::sleep(2 * SECOND);
     let first_to_complete =
         first.block_on(async { futures::future::select(timer, Box::pin(limit())).await });

@@ -26,6 +26,26 @@ fn late_renewals_have_bounded_concurrency() {
     assert!(guards.iter().all(Guard::is_valid));
 }
 
+/// Skipping a lock that has ended must not be mistaken for a response from the stalled node.
+#[test]
+fn locks_that_end_while_queued_do_not_raise_concurrency() {
+    let fleet = Fleet::new(1, MS);
+    let start = fleet.sim.now();
+    let in_flight = Log::default();
+    let stall = Stall {
+        sim: fleet.sim.clone(),
+        period: start.saturating_add(2 * SECOND)..start.saturating_add(6_500 * MS),
+        in_flight: in_flight.clone(),
+    };
+    let mut guards = acquire_locks(&fleet, stall, 1_300);
+    fleet.sim.advance(4 * SECOND);
+    // The loss signals keep the detached locks in the queue.
+    let _signals: Vec<_> = guards.iter().map(Guard::loss_signal).collect();
+    let _leases: Vec<_> = guards.drain(600..650).map(Guard::into_lease).collect();
+    fleet.sim.advance(2_400 * MS);
+    assert_eq!(in_flight.len(), 128 + 1_024, "renewals in flight");
+}
+
 /// With a simple concurrency limit, the hanging renewals would occupy every slot.
 #[test]
 fn hanging_renewals_do_not_starve_other_renewals() {
