@@ -53,7 +53,7 @@ pub(super) struct InheritedWait {
 impl WaitReason {
     /// Builds the error for a task that gives up. Nodes aren't reported as failed just because an
     /// attempt is still in flight.
-    pub(crate) fn into_error(self, nodes: &Nodes, resources: &ResourceSet) -> Error {
+    pub(super) fn into_error(self, nodes: &Nodes, resources: &ResourceSet) -> Error {
         let report = |responses| {
             Box::new(Report::new(
                 &nodes.labels,
