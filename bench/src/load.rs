@@ -130,7 +130,7 @@ mod tests {
         let ms = Duration::from_millis;
         let load = Load {
             tasks: 2,
-            ramp: ms(400),
+            ramp: ms(2_000),
             window: ms(2_000),
         };
         let runtime = runtime(std::num::NonZeroUsize::MIN).unwrap();

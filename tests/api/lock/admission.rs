@@ -32,7 +32,7 @@ async fn queue_keeps_moving_while_unpolled_attempts_fill_the_limit() {
     nodes.0[0].set_rule(|_, _| Fault::DelayReply(30 * MS));
 
     for name in ["first", "second", "third"] {
-        redlock.lock(name).timeout(SECOND).await.unwrap();
+        drop(redlock.lock(name).timeout(SECOND).await.unwrap());
     }
 }
 

@@ -395,12 +395,15 @@ async fn next_waiter_does_not_inherit_backoff() {
         .retry(Retry::exponential(10 * MS, 20 * SECOND).unwrap());
     let first = tokio::spawn(lock.clone().into_future());
     sleep(20 * SECOND).await;
-    let second = tokio::spawn(lock.timeout(100 * MS).into_future());
+    // Setting a timeout on the lock would change its retry policy, which rules out inheriting.
+    let second = tokio::spawn(tokio::time::timeout(100 * MS, lock));
     sleep(MS).await;
     first.abort();
     sleep(20 * MS).await;
-    nodes.vacate(0..3, "r").await;
-    drop(second.await.unwrap().unwrap());
+    // Unlike a release, an eviction doesn't notify the waiter.
+    let resource = redlocks::node::Resource::new("r").unwrap();
+    (0..3).for_each(|node| nodes.memory(node).evict(&resource));
+    drop(second.await.unwrap().expect("still backing off").unwrap());
 }
 
 /// Tasks with identical settings can resume each other's wait, but not during a retry delay.
