@@ -181,6 +181,20 @@ async fn hung_acquire_is_abandoned_after_final_release() {
     assert_eq!(nodes.count_keys(), 0);
 }
 
+/// An acquire that is still unsent when cleanup gives up, after about two seconds, must be
+/// cancelled. Nothing would release its key.
+#[tokio::test(start_paused = true)]
+async fn delayed_acquire_is_not_sent_after_final_release() {
+    for millis in (1900..2300).step_by(20) {
+        let nodes = Nodes::new(3);
+        let redlock = nodes.redlock();
+        nodes.script(2, RequestKind::Acquire, Fault::DelayRequest(millis * MS));
+        redlock.lock("r").await.unwrap().release().await;
+        assert!(redlock.flush(FLUSH_TIMEOUT).await);
+        assert_eq!(nodes.count_keys(), 0, "delayed by {millis} ms");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn final_release_is_retried_with_backoff() {
     // Only a busy loop could get through 20 failures within the node timeout.
