@@ -274,6 +274,35 @@ fn waker_can_drop_election_task_during_step_down_without_deadlock() {
 }
 
 #[test]
+fn waker_can_drop_cleanup_task_while_leaving_queue_without_deadlock() {
+    run_with_timeout(30 * SECOND, || {
+        paused_runtime().block_on(async {
+            let nodes = Nodes::new(3);
+            nodes.occupy([0, 1, 2], "r", 60 * SECOND).await;
+            // The cleanup task inherits a request that carries the waiter's ticket.
+            nodes.0[2].script(RequestKind::Acquire, [Fault::Hang; 2]);
+            let (tasks_tx, tasks_rx) = mpsc::channel();
+            let runtime = ManualRuntime(TokioRuntime::new(), tasks_tx);
+            let redlock = nodes.builder().runtime(runtime).build().unwrap();
+            let mut waiting = redlock.lock("r").into_future().boxed();
+            assert!(timeout(10 * MS, &mut waiting).await.is_err());
+
+            let mut cleanup = tasks_rx.recv().unwrap();
+            // Let the task go idle before giving it the waker.
+            assert!(timeout(MS, &mut cleanup).await.is_err());
+            let task = Arc::new(DroppingWaker(Mutex::default()));
+            let waker = Waker::from(Arc::clone(&task));
+            let poll = cleanup.poll_unpin(&mut Context::from_waker(&waker));
+            assert!(poll.is_pending());
+            *task.0.lock().unwrap() = Some(cleanup);
+
+            drop(waiting);
+            assert!(task.0.lock().unwrap().is_none(), "the task was not woken");
+        });
+    });
+}
+
+#[test]
 fn loss_signal_waker_can_drop_its_task_without_deadlock() {
     run_with_timeout(30 * SECOND, || {
         let runtime = tokio::runtime::Builder::new_current_thread()

@@ -13,6 +13,7 @@ mod semaphore;
 mod semaphore_scans;
 mod settings;
 mod spin_detector;
+mod wakers;
 
 use redlocks::{Redlock, RedlockBuilder};
 
