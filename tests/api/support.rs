@@ -1,6 +1,10 @@
 //! Provides in-memory nodes with fault injection, along with shared timing helpers.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, mpsc},
+    thread,
+    time::Duration,
+};
 
 use redlock_testkit::{Fault, FaultyNode, MemoryNode, NodeExt, RequestKind, SimRandom};
 use redlocks::{
@@ -101,6 +105,18 @@ impl Nodes {
             self.memory(node).release(&resource, &token).await.unwrap();
         }
     }
+}
+
+/// Runs `work` on its own thread, so that the timeout still fires if it deadlocks.
+pub(crate) fn run_with_timeout<T: Send + 'static>(
+    timeout: Duration,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    let (done, result) = mpsc::channel();
+    thread::spawn(move || done.send(work()));
+    result
+        .recv_timeout(timeout)
+        .expect("the test hung or panicked")
 }
 
 fn other_client() -> Token {

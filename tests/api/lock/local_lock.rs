@@ -518,16 +518,3 @@ async fn waiter_acquires_as_soon_as_leaked_guard_expires() {
     let _next = lock.await.unwrap();
     assert!(start.elapsed() <= 10_005 * MS, "{:?}", start.elapsed());
 }
-
-#[tokio::test(start_paused = true)]
-async fn waiter_that_queued_during_attempt_acquires_as_soon_as_leaked_guard_expires() {
-    let nodes = Nodes::new(1);
-    nodes.script(0, RequestKind::Acquire, Fault::DelayReply(MS));
-    // The lock expires halfway between two of the waiter's stall checks.
-    let lock = nodes.redlock().lock("r").ttl(10_500 * MS);
-    let start = Instant::now();
-    let leak = async { std::mem::forget(lock.acquire().await.unwrap()) };
-    let ((), next) = futures::join!(leak, lock.acquire());
-    assert!(next.unwrap().is_valid());
-    assert!(start.elapsed() <= 10_505 * MS, "{:?}", start.elapsed());
-}

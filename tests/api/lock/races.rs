@@ -22,7 +22,7 @@ use redlocks::{
 use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{MS, Nodes, SECOND, paused_runtime};
+use crate::support::{MS, Nodes, SECOND, paused_runtime, run_with_timeout};
 
 fn renewing_client(nodes: &Nodes) -> Redlock {
     nodes
@@ -219,17 +219,6 @@ impl Wake for DroppingWaker {
     fn wake(self: Arc<Self>) {
         drop(self.0.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
-}
-
-fn run_with_timeout<T: Send + 'static>(
-    timeout: Duration,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> T {
-    let (done, result) = mpsc::channel();
-    thread::spawn(move || done.send(work()));
-    result
-        .recv_timeout(timeout)
-        .expect("the test hung or panicked")
 }
 
 /// A runtime that collects spawned tasks for the test to poll.

@@ -6,9 +6,7 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
-        mpsc,
     },
-    thread,
     time::Duration,
 };
 
@@ -22,7 +20,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::support::{MS, Nodes, SECOND, paused_runtime};
+use crate::support::{MS, Nodes, SECOND, paused_runtime, run_with_timeout};
 
 const PERMITS: usize = 60;
 const READ_TIME: Duration = Duration::from_millis(10);
@@ -276,11 +274,7 @@ fn try_fails_if_no_runtime_is_left_to_run_its_read() {
     runtime.block_on(full.hold_locally(Renewal::off()));
     drop(runtime);
     let call = full.semaphore().try_acquire();
-    let (sender, receiver) = mpsc::channel();
-    thread::spawn(move || sender.send(call.now_or_never()).unwrap());
-    let result = receiver
-        .recv_timeout(60 * SECOND)
-        .expect("the try deadlocked");
+    let result = run_with_timeout(60 * SECOND, || call.now_or_never());
     assert!(
         matches!(result, Some(Err(Error::NoRuntime(_)))),
         "{result:?}"
