@@ -212,7 +212,9 @@ pub(super) async fn first_lock_with_slow_handshake(
     harness: &Harness<impl InstrumentedServer>,
     node: Arc<dyn LockNode>,
 ) -> Result<(), BoxError> {
-    let node_timeout = Duration::from_millis(250);
+    // The whole scenario must fit within a borrowed connection's own response timeout, which
+    // defaults to 500 ms.
+    let node_timeout = Duration::from_millis(150);
     let handshake_delay = 2 * node_timeout;
     let builder = Redlock::builder().node(node).node_timeout(node_timeout);
     let redlock = builder.build()?;
