@@ -59,6 +59,18 @@ fn computed_value_is_cached() {
 }
 
 #[test]
+fn expired_value_is_recomputed() {
+    let (_, redlock, cache) = setup();
+    let get = |value: &str| {
+        let request = redlock.get_or_compute(&cache, "k", MS);
+        request.run(|| Ok::<_, ()>(value.to_owned())).unwrap()
+    };
+    assert_eq!(get("first"), "first");
+    thread::sleep(10 * MS);
+    assert_eq!(get("second"), "second");
+}
+
+#[test]
 fn next_caller_computes_after_failure() {
     let (nodes, redlock, cache) = setup();
     let failed = redlock
@@ -175,7 +187,7 @@ fn lock_or_cache_error_skips_computation() {
         panic!("{while_computing:?}")
     };
     assert!(
-        matches!(error, ComputeError::Lock(Error::TimedOut { .. })),
+        matches!(error, ComputeError::Lock(Error::TimedOut { timeout, .. }) if timeout == 50 * MS),
         "{error:?}"
     );
     assert!(redlock.flush(LONG).unwrap());

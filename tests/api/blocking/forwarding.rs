@@ -355,6 +355,7 @@ fn reentrant_while_held_reports_a_loss_during_or_before_its_body() {
     let owner = redlock.lock_options("r").ttl(LONG).reentrant();
     let guard = owner.acquire().unwrap();
     assert_eq!(guard.while_held(|| 7).unwrap(), 7);
+    assert_eq!(guard.lost(MS).unwrap(), None);
     let during = guard.while_held(|| drop(redlock.reset("r").unwrap()));
     assert!(matches!(during, Err(Error::Lost { .. })), "{during:?}");
     let before = guard.while_held::<()>(|| panic!("ran without the lock"));
@@ -367,12 +368,26 @@ fn job_runs_once_per_tick_under_the_configured_lock() {
     for job in [
         redlock.once("job", 1, 10 * LONG),
         redlock.once("job", 2, 10 * LONG),
+        redlock.once("other job", 1, 10 * LONG),
         redlock.once_per_tick("job", 10 * LONG),
+        redlock.once_per_tick("other job", 10 * LONG),
     ] {
         let job = job.configure_lock(|lock| lock.owner("me"));
         let run = || job.run(|guard| assert_eq!(guard.owner(), Some("me")));
         assert_eq!(run().unwrap(), Some(()));
         assert_eq!(run().unwrap(), None);
+    }
+}
+
+#[test]
+fn job_rejects_zero_window_or_period() {
+    let redlock = Nodes::new().redlock();
+    for job in [
+        redlock.once("job", 1, Duration::ZERO),
+        redlock.once_per_tick("job", Duration::ZERO),
+    ] {
+        let error = job.run(|_| ()).unwrap_err();
+        assert!(matches!(error, Error::Config(_)), "{error}");
     }
 }
 
@@ -389,7 +404,9 @@ fn failed_job_runs_again_unless_marked_done_on_error() {
 
 #[test]
 fn semaphore_grants_exactly_its_permits() {
-    let semaphore = Nodes::new().redlock_with_long_ttl().semaphore("s", 4);
+    let redlock = Nodes::new().redlock_with_long_ttl();
+    let _unrelated = redlock.semaphore("other", 1).acquire().unwrap();
+    let semaphore = redlock.semaphore("s", 4).timeout(LONG);
     let mut permits = vec![semaphore.try_acquire().unwrap().unwrap()];
     permits.push(semaphore.acquire().unwrap());
     permits.extend(semaphore.acquire_many(2).unwrap());
@@ -410,9 +427,10 @@ fn rw_lock_admits_multiple_readers_or_one_writer() {
     let _writer = lock.write().unwrap();
     assert!(lock.try_read().unwrap().is_none());
 
-    let lock = new_lock();
-    let _writer = lock.try_write().unwrap().unwrap();
-    assert!(lock.try_read().unwrap().is_none());
+    let redlock = Nodes::new().redlock_with_long_ttl();
+    let _writer = redlock.rw_lock("r").try_write().unwrap().unwrap();
+    assert!(redlock.rw_lock("r").try_read().unwrap().is_none());
+    assert!(redlock.rw_lock("other").try_read().unwrap().is_some());
 }
 
 #[test]
