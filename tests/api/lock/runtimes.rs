@@ -28,7 +28,7 @@ use tokio::{
 };
 
 use super::custom_node::CustomNode;
-use crate::support::{MS, Nodes, SECOND, paused_runtime};
+use crate::support::{MS, Nodes, SECOND, paused_runtime, run_with_timeout};
 
 /// Two runtimes and a client whose background task runs on the first.
 struct TwoRuntimes {
@@ -258,27 +258,30 @@ impl Runtime for SlowSpawnRuntime {
 }
 
 /// Two background tasks would keep waking each other to take over the renewal timer.
-#[tokio::test(start_paused = true)]
-async fn racing_first_calls_leave_one_background_task() {
-    let barrier = Arc::new(Barrier::new(2));
-    let runtime = SlowSpawnRuntime {
-        runtime: TokioRuntime::new(),
-        barrier: Mutex::new(Some(Arc::clone(&barrier))),
+#[test]
+fn racing_first_calls_leave_one_background_task() {
+    let scenario = async {
+        let barrier = Arc::new(Barrier::new(2));
+        let runtime = SlowSpawnRuntime {
+            runtime: TokioRuntime::new(),
+            barrier: Mutex::new(Some(Arc::clone(&barrier))),
+        };
+        let builder = Redlock::builder().node(MemoryNode::named("a"));
+        let redlock = builder.runtime(runtime).build().unwrap();
+
+        let loser = redlock.lock("loser").into_future();
+        let handle = Handle::current();
+        let loser = thread::spawn(move || handle.block_on(loser));
+        barrier.wait();
+        // The deferred release keeps the winner's task busy.
+        drop(redlock.lock("winner").min_hold(SECOND).await.unwrap());
+        barrier.wait();
+        let _guard = loser.join().unwrap().unwrap();
+
+        yield_now().await;
+        assert_eq!(Handle::current().metrics().num_alive_tasks(), 1);
     };
-    let builder = Redlock::builder().node(MemoryNode::named("a"));
-    let redlock = builder.runtime(runtime).build().unwrap();
-
-    let loser = redlock.lock("loser").into_future();
-    let handle = Handle::current();
-    let loser = thread::spawn(move || handle.block_on(loser));
-    barrier.wait();
-    // The deferred release keeps the winner's task busy.
-    drop(redlock.lock("winner").min_hold(SECOND).await.unwrap());
-    barrier.wait();
-    let _guard = loser.join().unwrap().unwrap();
-
-    yield_now().await;
-    assert_eq!(Handle::current().metrics().num_alive_tasks(), 1);
+    run_with_timeout(60 * SECOND, || paused_runtime().block_on(scenario));
 }
 
 /// A runtime that runs post-shutdown cleanup in virtual time and reports whether it finished within
@@ -340,7 +343,7 @@ fn release_at_shutdown_gives_up_with_no_quorum() {
     drop(tokio);
     drop(guard);
     assert!(
-        finished_rx.recv().unwrap(),
+        finished_rx.recv_timeout(60 * SECOND).unwrap(),
         "cleanup is still waiting for the unresponsive nodes"
     );
 }
@@ -363,7 +366,7 @@ fn release_at_shutdown_waits_for_slow_quorum() {
     nodes.script(0, RequestKind::Release, Fault::DelayRequest(900 * MS));
     let redlock = nodes.builder().runtime(runtime).build().unwrap();
     drop(acquire_and_shut_down(&redlock, "r"));
-    assert!(finished_rx.recv().unwrap());
+    assert!(finished_rx.recv_timeout(60 * SECOND).unwrap());
     assert_eq!(nodes.memory(0).calls().release, 1);
 }
 
@@ -383,7 +386,7 @@ fn release_at_shutdown_waits_100_ms_for_slow_nodes() {
         assert!(tokio.block_on(redlock.flush(FLUSH_TIMEOUT)));
         drop(tokio);
         drop(guard);
-        assert!(finished_rx.recv().unwrap());
+        assert!(finished_rx.recv_timeout(60 * SECOND).unwrap());
         let key_counts: Vec<_> = nodes.iter().map(|node| node.keys().len()).collect();
         assert_eq!(key_counts, [0, 0, keys], "{delay:?}");
     }

@@ -1,9 +1,8 @@
 //! Tests that a waker can drop its task or call back into a recipe without causing a deadlock.
 
 use std::{
-    sync::{Arc, Mutex, mpsc},
+    sync::{Arc, Mutex},
     task::{Context, Wake, Waker},
-    thread,
 };
 
 use futures::{FutureExt, future::BoxFuture};
@@ -11,7 +10,7 @@ use redlock_testkit::{Fault, RequestKind};
 use redlocks::{Error, Retry};
 use tokio::time::advance;
 
-use crate::support::{MS, Nodes, SECOND, paused_runtime};
+use crate::support::{MS, Nodes, SECOND, paused_runtime, run_with_timeout};
 
 /// A pending task that is dropped by its own waker, as it might be during an executor's shutdown.
 #[derive(Default)]
@@ -51,14 +50,7 @@ impl Wake for Task {
 
 /// Runs `test` in virtual time on another thread, so that a deadlock fails instead of hanging.
 fn assert_completes(test: impl Future<Output = ()> + Send + 'static) {
-    let (done_tx, done_rx) = mpsc::channel();
-    thread::spawn(move || {
-        paused_runtime().block_on(test);
-        done_tx.send(())
-    });
-    done_rx
-        .recv_timeout(30 * SECOND)
-        .expect("the test hung or panicked");
+    run_with_timeout(30 * SECOND, || paused_runtime().block_on(test));
 }
 
 #[test]
