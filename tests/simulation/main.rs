@@ -4,7 +4,7 @@
 //! Each run depends only on its seed. Tests run a few seeds by default, which you can override
 //! with environment variables:
 //!
-//! * `SIM_SEEDS=gate` runs enough seeds to catch every mutant, with a margin.
+//! * `SIM_SEEDS=gate` runs enough seeds to catch every mutant in the core, with a margin.
 //! * `SIM_SEEDS=all` runs up to 100,000 seeds, depending on the test. Use the `verify` profile.
 //! * `SIM_SEEDS=n` runs `n` seeds.
 //! * `SEED=n` runs one seed and prints its log.
