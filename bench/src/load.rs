@@ -129,7 +129,7 @@ mod tests {
     fn load_counts_cycles_within_measurement_window() {
         let ms = Duration::from_millis;
         let load = Load {
-            tasks: 2,
+            tasks: 1,
             ramp: ms(2_000),
             window: ms(2_000),
         };
@@ -153,7 +153,9 @@ mod tests {
             0 < completed && completed < total && latencies.len() < total as usize,
             "{completed} of {total} cycles completed within the window"
         );
-        assert!(latencies.iter().sum::<Duration>() <= ms(2 * 2_000 + 2_000));
+        // Only the last cycle can extend past the end of the window.
+        let (_, within_window) = latencies.split_last().unwrap();
+        assert!(within_window.iter().sum::<Duration>() <= load.window);
         assert_eq!((failed, stuck), (0, 0));
         assert!(cpu > Duration::ZERO);
     }
