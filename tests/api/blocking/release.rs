@@ -3,7 +3,7 @@
 
 use std::thread;
 
-use redlocks::{Error, LossReason, Renewal};
+use redlocks::{Error, LossReason, Renewal, blocking};
 
 use super::support::{LONG, MS, Nodes, SECOND};
 
@@ -110,6 +110,23 @@ fn run_skips_body_on_timeout() {
         "{error}"
     );
     guard.release().unwrap();
+}
+
+/// The holder may still be stopping its work, so the keys must stay until the grace period is over.
+#[test]
+fn dropping_a_lost_guard_does_not_cut_the_grace_period_short() {
+    let nodes = Nodes::new();
+    let builder = nodes.builder().grace(10 * LONG).renewal(Renewal::off());
+    let redlock = blocking::Redlock::new(builder.ttl(SECOND)).unwrap();
+    let plain = redlock.lock("plain").unwrap();
+    let owner = redlock.lock_options("reentrant").reentrant();
+    let reentrant = owner.acquire().unwrap();
+    assert_eq!(plain.lost(LONG).unwrap(), Some(LossReason::Expired));
+    assert_eq!(reentrant.lost(LONG).unwrap(), Some(LossReason::Expired));
+
+    drop((plain, reentrant));
+    assert_eq!(nodes.count_keys("plain"), 3);
+    assert_eq!(nodes.count_keys("reentrant"), 3);
 }
 
 #[test]
