@@ -3,6 +3,7 @@
 use std::{
     mem,
     sync::{Arc, Mutex},
+    task::{Context, Wake, Waker},
     time::Duration,
 };
 
@@ -439,6 +440,43 @@ async fn trigger_all_events(nodes: &Nodes, redlock: &Redlock) {
     guard.lost().await;
     (0..2).for_each(|node| nodes.memory(node).restart());
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
+}
+
+/// A waker and observer that records the order in which the two learn of a loss.
+#[derive(Debug, Default)]
+struct LossOrder(Mutex<Vec<&'static str>>);
+
+impl Wake for LossOrder {
+    fn wake(self: Arc<Self>) {
+        self.0.lock().unwrap().push("holder");
+    }
+}
+
+impl Observer for LossOrder {
+    fn event(&self, event: &Event<'_>) {
+        if let EventKind::Lost { .. } = event.kind {
+            self.0.lock().unwrap().push("observer");
+        }
+    }
+}
+
+/// A slow observer or a blocked log must not keep the holder from stopping its work.
+#[tokio::test(start_paused = true)]
+async fn holder_learns_of_loss_before_observers() {
+    let nodes = Nodes::new(1);
+    let order = Arc::<LossOrder>::default();
+    let redlock = builder(&nodes).observer(Arc::clone(&order)).build();
+    let guard = redlock.unwrap().lock("r").await.unwrap();
+    let waker = Waker::from(Arc::clone(&order));
+    let mut lost = guard.lost().boxed();
+    assert!(
+        lost.poll_unpin(&mut Context::from_waker(&waker))
+            .is_pending()
+    );
+
+    nodes.memory(0).evict(&resource());
+    guard.extend(SECOND).await.unwrap_err();
+    assert_eq!(*order.0.lock().unwrap(), ["holder", "observer"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -267,6 +267,21 @@ async fn try_acquire_waits_until_release_reaches_quorum() {
 /// If another node has lost the key, the release's outcome depends on the unresponsive node. The
 /// lock is free on a quorum either way.
 #[tokio::test(start_paused = true)]
+async fn try_acquire_does_not_block_waiters_while_backing_off() {
+    let nodes = Nodes::new(3);
+    nodes.occupy([0], "r", 60 * SECOND).await;
+    nodes.memory(2).crash();
+    let lock = nodes.redlock().lock("r");
+    // The vote is split, so the call backs off before its next attempt.
+    let mut backing_off = lock.try_acquire().boxed();
+    assert!((&mut backing_off).now_or_never().is_none());
+
+    nodes.vacate([0], "r").await;
+    let result = lock.clone().timeout(10 * MS).await;
+    assert!(result.is_ok(), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn release_on_unresponsive_node_does_not_delay_next_waiter() {
     for evicted in [false, true] {
         let nodes = Nodes::new(3);

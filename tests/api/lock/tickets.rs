@@ -165,3 +165,18 @@ async fn failing_ticket_removal_delays_flush_by_at_most_two_seconds() {
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     assert!(start.elapsed() <= 2 * SECOND, "{:?}", start.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_without_a_queue_is_not_asked_to_remove_a_ticket() {
+    let nodes = Nodes::new(3);
+    nodes.memory(2).disable(Capability::Queue);
+    let _holder = new_holder(&nodes).await;
+    let redlock = nodes.redlock();
+    let waiter = tokio::spawn(redlock.lock("r").timeout(20 * MS).into_future());
+    sleep(10 * MS).await;
+    assert_eq!(tickets(nodes.memory(0)).len(), 1);
+
+    waiter.await.unwrap().unwrap_err();
+    assert!(redlock.flush(MS).await, "a removal is being retried");
+    assert_eq!(tickets(nodes.memory(0)), []);
+}
