@@ -21,9 +21,12 @@ use redlocks_examples::custom_redis_client::ManagerAdapter;
 use redlocks_tests::{
     adapter::{TEST_TIMEOUT, clients::redis_client, cluster_url, with_test_timeouts},
     server::{Cluster, Server},
-    timeouts::{MS, builder, wait_until},
+    timeouts::{MS, builder},
 };
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 
 use crate::support::{HOUR, resource, token, ttl};
 
@@ -76,36 +79,43 @@ async fn resubscribing_cluster_connection_neither_grants_nor_renews() {
         .min_retry_wait(1)
         .max_retry_wait(10);
     let client = client.build().unwrap();
-    let mut connection = client.get_async_connection().await.unwrap();
-    for channel in ["{shop}:news", "{shop}:alerts"] {
-        connection.subscribe(channel).await.unwrap();
-    }
-    let node = with_test_timeouts(RedisNode::new(connection.clone()).unwrap());
-    node.check().await.unwrap();
-    let mut application = JoinSet::new();
-    for _ in 0..8 {
-        application.spawn(keep_writing(connection.clone()));
-    }
-
     let name = resource(NAME);
     let mine = token("mine");
-    let assert_never_granted = async || {
-        for _ in 0..5 {
-            let acquire = node.acquire(&name, &mine, ttl(HOUR));
-            let extend = node.extend(&name, &mine, ttl(HOUR));
-            let votes = <[_; 2]>::from(tokio::join!(acquire, extend));
-            let is_granted = |vote| matches!(vote, &Ok(Vote::Granted { .. }));
-            assert!(!votes.iter().any(is_granted), "{votes:?}");
-        }
-    };
+    let mut completed_rounds = 0;
+
+    // Start each round with a new connection. Once its replies have shifted, the client's own
+    // commands can receive the wrong ones too, so it can't be relied on to resubscribe again.
     for _ in 0..200 {
+        let mut connection = client.get_async_connection().await.unwrap();
+        for channel in ["{shop}:news", "{shop}:alerts"] {
+            connection.subscribe(channel).await.unwrap();
+        }
+        let node = with_test_timeouts(RedisNode::new(connection.clone()).unwrap());
+        node.check().await.unwrap();
+        let mut application = JoinSet::new();
+        for _ in 0..8 {
+            application.spawn(keep_writing(connection.clone()));
+        }
+        let assert_never_granted = async || {
+            for _ in 0..5 {
+                let acquire = node.acquire(&name, &mine, ttl(HOUR));
+                let extend = node.extend(&name, &mine, ttl(HOUR));
+                let votes = <[_; 2]>::from(tokio::join!(acquire, extend));
+                let is_granted = |vote| matches!(vote, &Ok(Vote::Granted { .. }));
+                assert!(!votes.iter().any(is_granted), "{votes:?}");
+            }
+        };
+
         let disconnect = ["CLIENT", "KILL", "TYPE", "pubsub"];
-        wait_until("the application has resubscribed", async || {
-            master.cmd::<u64>(&disconnect).unwrap() > 0
-        })
-        .await;
-        join_all((0..4).map(|_| assert_never_granted())).await;
+        assert_ne!(master.cmd::<u64>(&disconnect).unwrap(), 0);
+        // The client may never answer a command that is sent just as the connection closes.
+        let attempts = join_all((0..4).map(|_| assert_never_granted()));
+        if timeout(1_000 * MS, attempts).await.is_ok() {
+            completed_rounds += 1;
+        }
+        application.shutdown().await;
     }
+    assert_ne!(completed_rounds, 0);
     assert!(guard.release().await.is_released());
 }
 
