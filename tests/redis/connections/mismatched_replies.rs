@@ -9,7 +9,7 @@ use std::{
 
 use futures::future::join_all;
 use redis::{ProtocolVersion, aio::ConnectionLike, cluster::ClusterClient};
-use redlock_core::{Cache, Delivery, Fence, LockNode, Vote};
+use redlock_core::{Cache, Delivery, Fence, LockNode, NodeError, Vote};
 use redlock_redis::PythonLockNode;
 use redlock_testkit::NodeExt;
 use redlocks::{
@@ -81,7 +81,7 @@ async fn resubscribing_cluster_connection_neither_grants_nor_renews() {
     let client = client.build().unwrap();
     let name = resource(NAME);
     let mine = token("mine");
-    let mut completed_rounds = 0;
+    let mut refusals = 0;
 
     // Start each round with a new connection. Once its replies have shifted, the client's own
     // commands can receive the wrong ones too, so it can't be relied on to resubscribe again.
@@ -96,26 +96,25 @@ async fn resubscribing_cluster_connection_neither_grants_nor_renews() {
         for _ in 0..8 {
             application.spawn(keep_writing(connection.clone()));
         }
-        let assert_never_granted = async || {
+        let count_refusals = async || {
+            let mut count = 0;
             for _ in 0..5 {
-                let acquire = node.acquire(&name, &mine, ttl(HOUR));
-                let extend = node.extend(&name, &mine, ttl(HOUR));
-                let votes = <[_; 2]>::from(tokio::join!(acquire, extend));
-                let is_granted = |vote| matches!(vote, &Ok(Vote::Granted { .. }));
-                assert!(!votes.iter().any(is_granted), "{votes:?}");
+                let (acquire, extend) = tokio::join!(
+                    assert_not_granted(node.acquire(&name, &mine, ttl(HOUR))),
+                    assert_not_granted(node.extend(&name, &mine, ttl(HOUR))),
+                );
+                count += acquire.iter().chain(&extend).count();
             }
+            count
         };
 
         let disconnect = ["CLIENT", "KILL", "TYPE", "pubsub"];
         assert_ne!(master.cmd::<u64>(&disconnect).unwrap(), 0);
-        // The client may never answer a command that is sent just as the connection closes.
-        let attempts = join_all((0..4).map(|_| assert_never_granted()));
-        if timeout(1_000 * MS, attempts).await.is_ok() {
-            completed_rounds += 1;
-        }
+        let counts = join_all((0..4).map(|_| count_refusals())).await;
+        refusals += counts.iter().sum::<usize>();
         application.shutdown().await;
     }
-    assert_ne!(completed_rounds, 0);
+    assert_ne!(refusals, 0, "no request received its own reply");
     assert!(guard.release().await.is_released());
 }
 
@@ -251,6 +250,16 @@ async fn assert_skipped_reply_grants_nothing<F: Future<Output = ()> + Send + 'st
         assert_mismatch(redlock.rw_lock("catalog").try_read().await);
         assert_mismatch(redlock.rw_lock("catalog").try_write().await);
     }
+}
+
+/// Returns the node's refusal, or `None` if the request fails or hangs. The cluster client may
+/// never respond to a command that is sent just as its connection closes.
+async fn assert_not_granted(
+    request: impl Future<Output = Result<Vote, NodeError>>,
+) -> Option<Vote> {
+    let vote = timeout(1_000 * MS, request).await.ok()?.ok()?;
+    assert!(!matches!(vote, Vote::Granted { .. }), "{vote:?}");
+    Some(vote)
 }
 
 #[track_caller]
