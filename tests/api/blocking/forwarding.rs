@@ -48,7 +48,7 @@ fn lock_can_be_acquired_extended_and_released() {
 
 #[test]
 fn acquire_respects_timeout() {
-    let redlock = Nodes::new().redlock();
+    let redlock = Nodes::new().redlock_with_default_timeout();
     let lock = redlock.lock_options("r").ttl(LONG);
     let guard = lock.acquire().unwrap();
     let error = lock.clone().timeout(50 * MS).acquire().unwrap_err();

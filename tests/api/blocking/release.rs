@@ -99,7 +99,7 @@ fn run_returns_the_body_error_unless_the_lock_was_lost() {
 
 #[test]
 fn run_skips_body_on_timeout() {
-    let redlock = Nodes::new().redlock();
+    let redlock = Nodes::new().redlock_with_default_timeout();
     let guard = redlock.lock_options("r").ttl(LONG).acquire().unwrap();
     let lock = redlock.lock_options("r").timeout(20 * MS);
     let error = lock

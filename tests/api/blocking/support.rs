@@ -27,6 +27,11 @@ impl Nodes {
         blocking::Redlock::new(self.builder()).unwrap()
     }
 
+    /// Returns a client with a default timeout, so that a call that ignores its own can't hang.
+    pub(crate) fn redlock_with_default_timeout(&self) -> blocking::Redlock {
+        blocking::Redlock::new(self.builder().timeout(LONG / 4)).unwrap()
+    }
+
     /// Returns a client whose locks neither expire nor need renewal during a test.
     pub(crate) fn redlock_with_long_ttl(&self) -> blocking::Redlock {
         blocking::Redlock::new(self.builder().ttl(10 * LONG)).unwrap()
