@@ -20,17 +20,21 @@ use redlocks_tests::{
 };
 use tokio::runtime::Builder;
 
-use self::thread_support::{SECOND, background_threads, capture_warnings, count, wait_until};
+use self::thread_support::{
+    SECOND, background_threads, capture_warnings, count_warnings, wait_until,
+};
 
 /// The backends on which the background thread opens its own connection for renewals. Record stores
 /// (MySQL and Kubernetes) need none, because all their requests run on that thread.
 const WITH_BACKUP_CONNECTIONS: [BackendKind; 2] = [BackendKind::Redis, BackendKind::Postgres];
 
+const LATE_RENEWAL: &str = "a renewal was late";
+
 #[test]
 #[ignore = "slow"]
 fn four_hundred_clients_renew_with_one_thread_and_one_backup_connection() {
     const TTL: Duration = Duration::from_secs(20);
-    let warnings = capture_warnings(async {
+    capture_warnings(async {
         let backends = WITH_BACKUP_CONNECTIONS.map(BackendKind::start_for_faults);
         let connections = || backends.each_ref().map(Backend::connections);
         let builders = [
@@ -56,11 +60,31 @@ fn four_hundred_clients_renew_with_one_thread_and_one_backup_connection() {
         for guard in &guards {
             guard.check().unwrap();
         }
+        wait_until("a warning is logged", || count_warnings(LATE_RENEWAL) > 0).await;
 
         drop(guards);
         wait_until("the backup connections close", || connections() == [1, 1]).await;
     });
-    assert_eq!(count(&warnings, "a renewal was late"), 1, "{warnings:?}");
+    assert_eq!(count_warnings(LATE_RENEWAL), 1);
+}
+
+#[test]
+fn late_renewal_is_logged_even_if_the_runtime_never_resumes() {
+    capture_warnings(async {
+        let server = Server::start().unwrap();
+        let builder = redlocks::builder(server.url()).unwrap().ttl(60 * SECOND);
+        let lock = builder.node_timeout(SECOND).build().unwrap().lock("r");
+        let guard = lock.renewal(Renewal::every(SECOND / 10)).await.unwrap();
+        // By the second renewal, the first has been recorded as late.
+        for _ in 0..2 {
+            let expiry = guard.lease().valid_until();
+            while guard.lease().valid_until() == expiry {
+                guard.check().unwrap();
+                thread::sleep(SECOND / 100);
+            }
+        }
+    });
+    assert_eq!(count_warnings(LATE_RENEWAL), 1);
 }
 
 #[test]

@@ -11,11 +11,11 @@ use redlocks::Renewal;
 use redlocks_tests::server::Server;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use self::thread_support::{background_threads, capture_warnings, count, wait_until};
+use self::thread_support::{background_threads, capture_warnings, count_warnings, wait_until};
 
 #[test]
 fn failed_thread_start_warns_once_and_retries() {
-    let warnings = capture_warnings(async {
+    capture_warnings(async {
         let server = Server::start().unwrap();
         let redlock = redlocks::open(server.url()).unwrap();
         // Open the connection without starting the background thread.
@@ -32,9 +32,5 @@ fn failed_thread_start_warns_once_and_retries() {
         let _last = redlock.lock("d").await.unwrap();
         assert_eq!(background_threads(), 1);
     });
-    assert_eq!(
-        count(&warnings, "cannot start the background thread"),
-        1,
-        "{warnings:?}"
-    );
+    assert_eq!(count_warnings("cannot start the background thread"), 1);
 }

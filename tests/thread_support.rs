@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -13,33 +13,35 @@ use tracing_subscriber::{
     layer::{Context, SubscriberExt},
 };
 
-/// Runs `scenario`, serialized with all others, and returns the warnings logged on this thread.
-pub(crate) fn capture_warnings(scenario: impl Future<Output = ()>) -> Vec<String> {
+/// Runs `scenario`, serialized with all others, and records the warnings logged on this thread.
+pub(crate) fn capture_warnings(scenario: impl Future<Output = ()>) {
     static SERIAL: Mutex<()> = Mutex::new(());
     let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
-    let warnings = Warnings::default();
-    let subscriber = tracing_subscriber::registry().with(warnings.clone());
+    let subscriber = tracing_subscriber::registry().with(Warnings);
     tracing::subscriber::with_default(subscriber, || {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(scenario);
     });
-    warnings.0.lock().unwrap().clone()
 }
 
-#[derive(Clone, Default)]
-struct Warnings(Arc<Mutex<Vec<String>>>);
+/// The warnings from all scenarios so far. Some are only logged once per process, by whichever
+/// scenario triggers them first.
+static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+struct Warnings;
 
 impl<S: Subscriber> Layer<S> for Warnings {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         if *event.metadata().level() == Level::WARN {
             event.record(&mut |_: &Field, value: &dyn std::fmt::Debug| {
-                self.0.lock().unwrap().push(format!("{value:?}"));
+                WARNINGS.lock().unwrap().push(format!("{value:?}"));
             });
         }
     }
 }
 
-pub(crate) fn count(lines: &[String], prefix: &str) -> usize {
+pub(crate) fn count_warnings(prefix: &str) -> usize {
+    let lines = WARNINGS.lock().unwrap();
     lines.iter().filter(|line| line.starts_with(prefix)).count()
 }
 
