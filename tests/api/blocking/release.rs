@@ -106,7 +106,8 @@ fn run_skips_body_on_timeout() {
         .run(|_| -> Result<(), Error> { panic!("the body ran without the lock") })
         .unwrap_err();
     assert!(
-        matches!(error, Error::TimedOut { .. }) && error.is_contended(),
+        matches!(error, Error::TimedOut { timeout, .. } if timeout == 20 * MS)
+            && error.is_contended(),
         "{error}"
     );
     guard.release().unwrap();
