@@ -31,6 +31,11 @@ async fn renewal_thread_takes_over_after_ordinary_renewals() {
     // Meanwhile, the thread checks the lock several times and finds nothing to do.
     wait_until("the runtime renews the lock", || renewals() >= 20).await;
 
+    // A blocked runtime can't drive its connection, so only the backup responds.
+    nodes.0[0].set_rule(|kind, _| match kind {
+        RequestKind::Extend => Fault::Hang,
+        _ => Fault::None,
+    });
     let expiry = guard.lease().valid_until();
     block_until("the thread renews the lock", || {
         guard.lease().valid_until() > expiry

@@ -24,6 +24,18 @@ async fn wait_for_unresponsive_node_doubles_up_to_a_cap() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn try_acquire_retries_share_one_node_timeout() {
+    let nodes = Nodes::new(3);
+    nodes.occupy([1], "r", 60 * SECOND).await;
+    nodes.memory(2).hang();
+    let lock = nodes.redlock().lock("r");
+    let start = Instant::now();
+    assert!(lock.try_acquire().await.unwrap().is_none());
+    // The 50 ms node timeout starts after the first split vote.
+    assert!(start.elapsed() <= 55 * MS, "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn late_failures_do_not_lift_the_cap() {
     let nodes = Nodes::new(3);
     nodes.0[2].set_rule(|kind, _| match kind {

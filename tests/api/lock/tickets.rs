@@ -180,3 +180,22 @@ async fn node_without_a_queue_is_not_asked_to_remove_a_ticket() {
     assert!(redlock.flush(MS).await, "a removal is being retried");
     assert_eq!(tickets(nodes.memory(0)), []);
 }
+
+#[tokio::test(start_paused = true)]
+async fn waiter_cancelled_during_its_grant_leaves_no_reservation() {
+    let nodes = Nodes::new(1);
+    let holder = new_holder(&nodes).await;
+    let redlock = nodes.redlock();
+    let waiter = tokio::spawn(redlock.lock("r").into_future());
+    sleep(10 * MS).await;
+    nodes.script(0, RequestKind::Acquire, Fault::DelayReply(20 * MS));
+    nodes.script(0, RequestKind::LeaveQueue, Fault::DelayRequest(20 * MS));
+    holder.release().await;
+    sleep(5 * MS).await;
+    assert_eq!(nodes.count_keys(), 1, "the grant should be in flight");
+
+    waiter.abort();
+    waiter.await.unwrap_err();
+    assert!(redlock.flush(FLUSH_TIMEOUT).await);
+    assert!(redlock.lock("r").try_acquire().await.unwrap().is_some());
+}
