@@ -3,6 +3,7 @@
 
 use std::{
     future::{Future, pending},
+    panic::{AssertUnwindSafe, catch_unwind},
     pin::Pin,
     sync::{Arc, Barrier, Mutex, mpsc},
     thread,
@@ -10,14 +11,16 @@ use std::{
 };
 
 use futures::{
-    FutureExt,
+    FutureExt, TryFutureExt,
     channel::oneshot,
     future::{BoxFuture, Either, Shared},
+    join, try_join,
 };
 use redlock_testkit::{Fault, MemoryNode, NodeExt, RequestKind};
 use redlocks::{
-    Guard, Redlock, Renewal,
-    node::{Resource, Token, Ttl},
+    Error, Guard, Redlock, Renewal,
+    cache::{Cache, CacheError, ComputeError},
+    node::{Resource, Token, Ttl, async_trait},
     runtime::{Moment, NoRuntime, Runtime, TokioRuntime},
 };
 use redlocks_tests::FLUSH_TIMEOUT;
@@ -226,9 +229,83 @@ fn acquire_fails_after_the_only_runtime_has_shut_down() {
     drop((setup.first, setup.second));
     let result = setup.redlock.lock("r").try_acquire().now_or_never();
     assert!(
-        matches!(result, Some(Err(redlocks::Error::NoRuntime(_)))),
+        matches!(result, Some(Err(Error::NoRuntime(_)))),
         "{result:?}"
     );
+}
+
+/// A call that waits for another task sends no requests of its own, but it still needs timers.
+#[test]
+fn local_waits_fail_after_the_only_runtime_has_shut_down() {
+    let runtime = paused_runtime();
+    let (nodes, redlock) = runtime.block_on(async {
+        let nodes = Nodes::new(1);
+        let redlock = nodes.redlock();
+        (nodes, redlock)
+    });
+    let lock = redlock.lock("held").timeout(SECOND);
+    let releasing = redlock.lock("releasing");
+    let semaphore = redlock.semaphore("semaphore", 1).timeout(SECOND);
+    let rw_lock = redlock.rw_lock("rw").timeout(SECOND);
+    let (_guards, released) = runtime.block_on(async {
+        let guards = try_join!(lock.acquire(), semaphore.acquire(), rw_lock.write());
+        (guards.unwrap(), releasing.acquire().await.unwrap())
+    });
+    // These calls stay at the front of their queues, so later calls have to wait behind them.
+    let mut first_calls = Box::pin(async { join!(semaphore.acquire(), rw_lock.read()) });
+    assert_pending_on(&runtime, &mut first_calls);
+    nodes.script(0, RequestKind::Release, Fault::DelayRequest(SECOND));
+    let mut release = Box::pin(released.release());
+    assert_pending_on(&runtime, &mut release);
+    drop(runtime);
+
+    let job = redlock.once("held", "today", 60 * SECOND);
+    let election = redlock.leader("held");
+    let compute = redlock.get_or_compute(&UnresponsiveCache, "k", SECOND);
+    let compute = compute.run(async || Ok::<_, ()>(String::new()));
+    let compute = compute.map_err(|error| match error {
+        ComputeError::Lock(error) => error,
+        other => panic!("{other:?}"),
+    });
+    let failures = [
+        ("acquire", failure(lock.acquire())),
+        ("try_acquire", failure(lock.try_acquire())),
+        ("try during a release", failure(releasing.try_acquire())),
+        ("reentrant", failure(lock.reentrant().acquire())),
+        ("permit", failure(semaphore.acquire())),
+        ("try permit", failure(semaphore.try_acquire())),
+        ("read", failure(rw_lock.read())),
+        ("try_read", failure(rw_lock.try_read())),
+        ("write", failure(rw_lock.write())),
+        ("try_write", failure(rw_lock.try_write())),
+        ("job", failure(job.run(async |_| ()))),
+        ("election", failure(election.run(async |_| ()))),
+        ("get_or_compute", failure(compute)),
+    ];
+    let unexpected: Vec<_> = failures
+        .iter()
+        .filter(|(_, failure)| !matches!(failure, Ok(Some(Error::NoRuntime(_)))))
+        .collect();
+    assert!(unexpected.is_empty(), "{unexpected:?}");
+}
+
+/// Polls `call` once, and returns its error or its panic.
+fn failure<T>(call: impl Future<Output = Result<T, Error>>) -> thread::Result<Option<Error>> {
+    catch_unwind(AssertUnwindSafe(|| call.now_or_never()?.err()))
+}
+
+#[derive(Debug)]
+struct UnresponsiveCache;
+
+#[async_trait]
+impl Cache for UnresponsiveCache {
+    async fn read(&self, _: &str) -> Result<Option<Vec<u8>>, CacheError> {
+        pending().await
+    }
+
+    async fn write(&self, _: &str, _: &[u8], _: Ttl) -> Result<(), CacheError> {
+        pending().await
+    }
 }
 
 /// A runtime whose first `spawn` waits at a barrier twice, so that a test can act in between.
@@ -511,9 +588,6 @@ fn node_timeout_fires_while_another_runtime_is_idle() {
             .block_on(attempt)
             .expect("the node timeout never fired")
             .unwrap();
-        assert!(
-            matches!(result, Err(redlocks::Error::Unavailable(_))),
-            "{result:?}"
-        );
+        assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
     }
 }
