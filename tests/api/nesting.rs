@@ -65,6 +65,7 @@ async fn future_size_does_not_depend_on_the_body() {
         size_of_val(&lock.run(async move |_| work().await)),
         size_of_val(&lock.try_run(async move |_| work().await)),
         size_of_val(&job.run(async move |_| work().await)),
+        size_of_val(&job.run_with_shutdown(large_body(), async |_| ())),
         size_of_val(&election.run(async move |_| work().await)),
         size_of_val(&election.run_with_shutdown(large_body(), async |_| ())),
         size_of_val(&cached.run(compute)),

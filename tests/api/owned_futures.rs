@@ -50,6 +50,9 @@ one_liners! { redlock:
     write: redlock.rw_lock("a").write() => _,
     try_write: redlock.rw_lock("a").try_write() => Some(_),
     job_run: redlock.once_per_tick("a", 60 * SECOND).run(async |_| work().await) => Some(7),
+    job_run_with_shutdown: redlock
+        .once("a", 1, 60 * SECOND)
+        .run_with_shutdown(sleep(SECOND), async |_| work().await) => Some(7),
     job_acquire: redlock.once("a", 1, 60 * SECOND).acquire() => Some(_),
     job_is_done: redlock.once("a", 1, 60 * SECOND).is_done() => false,
     current_leader: redlock.leader("a").current_leader() => None,

@@ -2,6 +2,7 @@
 
 mod caching;
 mod caching_outages;
+mod job_shutdown;
 mod leader;
 mod leadership;
 mod once;

@@ -223,6 +223,11 @@ impl Invocation {
             self.nodes.observers.emit(&self.resources, None, kind);
         }
     }
+
+    /// Ends the invocation without reporting an outcome.
+    pub(super) fn dismiss(self) {
+        self.is_reported.store(true, Ordering::Relaxed);
+    }
 }
 
 impl Drop for Invocation {
