@@ -3,7 +3,7 @@
 //!
 //! `cargo run --example axum --features web -- redis://127.0.0.1:6379`
 
-use std::{env, error::Error, time::Duration};
+use std::{env, error::Error, io, time::Duration};
 
 use axum::{
     Router,
@@ -11,10 +11,9 @@ use axum::{
     http::StatusCode,
     routing::post,
 };
-use futures::FutureExt;
 use redlocks::Redlock;
 use sqlx::PgPool;
-use tokio::{net::TcpListener, signal::ctrl_c};
+use tokio::net::TcpListener;
 use tokio_util::task::TaskTracker;
 
 #[tokio::main]
@@ -29,10 +28,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let router = Router::new()
         .route("/orders/{customer}", post(order))
         .with_state((redlock.clone(), pool, tasks.clone()));
+    let shutdown = shutdown_signal()?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("listening on {}", listener.local_addr()?);
     let server = axum::serve(listener, router);
-    server.with_graceful_shutdown(ctrl_c().map(drop)).await?;
+    server.with_graceful_shutdown(shutdown).await?;
 
     // axum's graceful shutdown doesn't wait for tasks whose clients have disconnected.
     tasks.close();
@@ -81,4 +81,27 @@ async fn insert_first_order(pool: &PgPool, customer: i64) -> sqlx::Result<()> {
         insert.bind(customer).execute(pool).await?;
     }
     Ok(())
+}
+
+/// Resolves on SIGTERM or Ctrl-C.
+#[cfg(unix)]
+fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
+    use tokio::signal::unix::{SignalKind, signal};
+
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
+}
+
+/// Resolves on Ctrl-C.
+#[cfg(not(unix))]
+fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
+    use futures::FutureExt;
+
+    Ok(tokio::signal::ctrl_c().map(drop))
 }
