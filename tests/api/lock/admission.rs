@@ -7,10 +7,11 @@ use std::{
         atomic::{AtomicUsize, Ordering},
     },
     thread,
+    time::Duration,
 };
 
 use futures::{
-    FutureExt,
+    FutureExt, TryFutureExt,
     future::{BoxFuture, join_all},
 };
 use redlock_testkit::{Fault, RequestKind};
@@ -50,6 +51,49 @@ async fn timeout_reports_overload_only_if_the_attempt_was_never_sent() {
             panic!("expected a timeout, got {error}");
         };
         assert_eq!(matches!(*last, Error::Overloaded), is_overloaded, "{last}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_bounds_a_try_that_is_stuck_in_the_queue() {
+    type Try = fn(&Redlock, Duration) -> BoxFuture<'static, Result<(), Error>>;
+    let tries: [(&str, Try); 5] = [
+        ("try_acquire", |redlock, limit| {
+            let lock = redlock.lock("r").timeout(limit);
+            lock.try_acquire().map_ok(drop).boxed()
+        }),
+        ("try_run", |redlock, limit| {
+            let lock = redlock.lock("r").timeout(limit);
+            lock.try_run(async |_| ()).map_ok(drop).boxed()
+        }),
+        ("semaphore", |redlock, limit| {
+            let semaphore = redlock.semaphore("r", 2).timeout(limit);
+            semaphore.try_acquire().map_ok(drop).boxed()
+        }),
+        ("try_read", |redlock, limit| {
+            let lock = redlock.rw_lock("r").timeout(limit);
+            lock.try_read().map_ok(drop).boxed()
+        }),
+        ("try_write", |redlock, limit| {
+            let lock = redlock.rw_lock("r").timeout(limit);
+            lock.try_write().map_ok(drop).boxed()
+        }),
+    ];
+    for (name, try_lock) in tries {
+        let nodes = Nodes::new(1);
+        let redlock = nodes.redlock();
+        let _stalled = stall_attempts(&nodes, &redlock, INITIAL_LIMIT + 1);
+
+        let start = Instant::now();
+        let result = try_lock(&redlock, 20 * MS).await;
+        assert_eq!(start.elapsed(), 20 * MS, "{name}: {result:?}");
+        let is_timeout = matches!(result, Err(Error::TimedOut { .. }));
+        assert!(is_timeout, "{name}: {result:?}");
+
+        // The try never left the queue, and isn't sent once the queue moves again.
+        sleep(SECOND).await;
+        let calls = nodes.memory(0).calls();
+        assert_eq!((calls.acquire, calls.inspect), (0, 0), "{name}");
     }
 }
 
