@@ -110,6 +110,9 @@ impl Semaphore {
     /// permit, but concurrent calls on the same `Redlock` share that read. Nothing is cached, so
     /// `None` means that each permit was taken at some point during the call.
     ///
+    /// In a request handler, also set a [`timeout`](Self::timeout). Without one, calls queue up in
+    /// this process without limit while they arrive faster than the nodes can handle them.
+    ///
     /// # Errors
     ///
     /// Returns any error from [`Lock::try_acquire`], or [`Error::Config`] if the number of permits
