@@ -39,7 +39,7 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
         ensure_quorum(&status)?;
     }
 
-    let mut permits = inspect_parts(redlock, name).await?;
+    let mut permits = inspect_parts(redlock, &status).await?;
     permits.iter().try_for_each(ensure_quorum)?;
     // Leave gates alone. A gate belongs to a waiter, and expires within seconds if the waiter dies.
     permits.retain(|part| {

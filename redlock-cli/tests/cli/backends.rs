@@ -6,8 +6,9 @@ use redlocks_tests::{
     kubernetes::Kubernetes,
     on_each_backend,
     server::{Direction, Flow, Servers},
-    timeouts::{HOUR, LONG, MS},
+    timeouts::{HOUR, LONG, MS, wait_until},
 };
+use tokio::time::timeout;
 
 use crate::postgres::{assert_contains, run};
 
@@ -81,6 +82,35 @@ async fn status_and_reset_cover_all_256_permits(kind: BackendKind) {
     assert_contains(&run(url, &["status", "api"], 0).stdout, "256 permits");
     run(url, &["reset", "api"], 0);
     assert_eq!(run(url, &["list", "api"], 0).stdout, "");
+}
+
+// Redis and PostgreSQL clients send concurrent requests together, so the proxy can't count them.
+on_each_backend!(status_and_reset_skip_free_permits, except: redis, postgres);
+async fn status_and_reset_skip_free_permits(kind: BackendKind) {
+    let backend = kind.start();
+    let url = &backend.url();
+    let run_counted = |args: &[&str], code| {
+        let proxy = backend.proxy_for(url);
+        let output = run(&proxy.url(), args, code);
+        // Reading each of the 256 permits would take several times as many.
+        let requests = proxy.traffic().requests.reads;
+        assert!(requests < 128, "{args:?} sent {requests} requests");
+        output.stdout
+    };
+    let [holder, waiter] = [(); 2].map(|()| {
+        let semaphore = redlocks::open(url).unwrap().semaphore("api", 1);
+        semaphore.configure_lock(|lock| lock.ttl(HOUR).timeout(HOUR))
+    });
+    let _permit = holder.acquire().await.unwrap();
+    assert_contains(&run_counted(&["status", "free"], 1), "is free");
+    run_counted(&["reset", "free"], 1);
+
+    let waiter = tokio::spawn(async move { waiter.acquire().await });
+    let is_shown =
+        async || run_counted(&["status", "api"], 0).contains("1 permit held, 1 process waiting");
+    wait_until("the waiter is shown", is_shown).await;
+    run_counted(&["reset", "api"], 0);
+    let _next = timeout(LONG, waiter).await.unwrap().unwrap().unwrap();
 }
 
 /// On MySQL's four connections, resetting 256 permits takes at least 128 round trips, which add up

@@ -477,3 +477,46 @@ async fn reset_of_one_resource_invalidates_multi_lock_with_key_prefix() {
         "the other resources must be released"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn without_free_keeps_key_on_slow_minority() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.builder().node_timeout(2 * SECOND).build().unwrap();
+    nodes.occupy([2], "b", 60 * SECOND).await;
+    // A node that responded to the inspection is awaited, and any other has 200 ms.
+    for (inspection, delay) in [(Fault::None, SECOND), (DOWN, 100 * MS)] {
+        nodes.0[2].script(RequestKind::Inspect, [inspection, Fault::DelayReply(delay)]);
+        assert_eq!(without_free(&redlock).await, ["b"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_free_keeps_everything_if_bulk_read_is_incomplete() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    nodes.0[2].script(RequestKind::Inspect, [Fault::None, DOWN]);
+    assert_eq!(without_free(&redlock).await, ["a", "b"]);
+
+    for node in [1, 2] {
+        nodes.0[node].script(RequestKind::Inspect, [DOWN; 2]);
+    }
+    assert_eq!(without_free(&redlock).await, ["a", "b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_free_gives_unresponsive_node_only_200_ms() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.builder().node_timeout(2 * SECOND).build().unwrap();
+    nodes.0[2].script(RequestKind::Inspect, [DOWN, Fault::Hang]);
+    let started = Instant::now();
+    assert_eq!(without_free(&redlock).await, [""; 0]);
+    assert_eq!(started.elapsed(), 200 * MS);
+}
+
+/// Inspects a lock and then filters the resources `a` and `b`, as the CLI does with permits.
+async fn without_free(redlock: &Redlock) -> Vec<String> {
+    let status = redlock.inspect("r").await.unwrap();
+    let resources = ["a", "b"].map(|name| Resource::new(name).unwrap());
+    let kept = redlock.without_free(resources.into(), &status).await;
+    kept.iter().map(|name| name.as_str().to_owned()).collect()
+}

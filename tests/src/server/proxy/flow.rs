@@ -54,6 +54,8 @@ pub struct Traffic {
 pub struct Count {
     /// Bytes that the proxy has received.
     pub arrived: u64,
+    /// How many reads those bytes took, which is at least one per round trip.
+    pub reads: u64,
     /// Bytes that the proxy has forwarded. This is updated after the write, so a reply may arrive
     /// before its request is counted.
     pub passed: u64,

@@ -246,7 +246,9 @@ impl ProxyState {
 
     pub(super) fn arrived(&self, id: u64, direction: Direction, bytes: &[u8]) {
         self.change(|state| {
-            state.traffic.count_mut(direction).arrived += bytes.len() as u64;
+            let count = state.traffic.count_mut(direction);
+            count.arrived += bytes.len() as u64;
+            count.reads += 1;
             let is_trigger = |armed: &mut ArmedFlow| {
                 let length = armed.bytes.len().max(1);
                 bytes.windows(length).any(|window| window == armed.bytes)
