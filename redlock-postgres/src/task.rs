@@ -51,9 +51,7 @@ impl<M> Task<M> {
     }
 
     fn spawn(&self) -> Result<Running<M>, ClientError> {
-        let runtime = Handle::try_current().map_err(|_| {
-            ClientError::new(FailureKind::Misconfigured, "a Tokio runtime is required")
-        })?;
+        let runtime = current_runtime()?;
         let (sender, receiver) = unbounded_channel();
         let task = runtime.spawn((self.start)(receiver)).abort_handle();
         Ok(Running {
@@ -76,6 +74,10 @@ impl<M> Drop for Running<M> {
     fn drop(&mut self) {
         self.task.abort();
     }
+}
+
+pub(crate) fn current_runtime() -> Result<Handle, ClientError> {
+    Handle::try_current().map_err(|_| ClientError::misconfigured("a Tokio runtime is required"))
 }
 
 /// Returns the error for a task that exited without responding.

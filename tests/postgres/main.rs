@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `conformance`, `outages` | The shared suites, through PgBouncer and with other clients |
 //! | `connections` | Reconnects, TLS and secret redaction |
+//! | `runtimes` | Sharing a node between Tokio runtimes |
 //! | `notifications` | Notification routing |
 //! | `failover` | Multi-host URLs and standby promotion |
 //! | `high_latency` | Admission control on slow links |
@@ -43,6 +44,7 @@ mod pitfalls;
 mod redis_migration;
 mod rollout;
 mod row_versions;
+mod runtimes;
 mod setup_script;
 mod sqlx_0_8;
 #[cfg(feature = "sqlx-0-9")]
