@@ -1,7 +1,12 @@
 //! Verifies that failures on real servers never leak a password or token, whichever client library
 //! is used.
 
-use std::{mem, time::Duration};
+use std::{
+    fs::{self, Permissions},
+    mem,
+    os::unix::fs::PermissionsExt,
+    time::Duration,
+};
 
 use futures::StreamExt;
 use redlock_core::RuntimeThread;
@@ -19,12 +24,14 @@ use redlocks::{
     },
     mysql::MySqlStore,
     node::{Resource, Token, Ttl},
+    postgres::{PostgresConfig, PostgresNode},
     redis_rs::{RedisConfig, RedisConnection, RedisNode, deadpool_redis, redis},
 };
 use redlocks_tests::{
     backend::{self, BackendKind},
     mysql::{MySql, MySqlOptions},
     on_each_backend,
+    postgres::PostgresOptions,
     secrets::Transcript,
     server::{Cluster, FakeReply, FakeServer, Options, Sentinel, Server},
 };
@@ -369,6 +376,53 @@ async fn wrong_password_or_invalid_url_leaks_no_secret(kind: BackendKind) {
     let invalid = redlocks::open(with_password("a/secret"));
     scanner.transcript.error(&invalid.unwrap_err());
     scanner.assert_no_leaks(&["URL"]);
+}
+
+#[tokio::test]
+async fn unusable_postgres_files_warn_each_time_and_leak_no_secret() {
+    let server = PostgresOptions::new().tls().start().unwrap();
+    let role = "CREATE ROLE app SUPERUSER LOGIN PASSWORD 'right-secret'";
+    server.sql(role).unwrap();
+    let certificate = server.certificate().unwrap();
+    let good_key = fs::read_to_string(certificate.with_file_name("key.pem")).unwrap();
+    let [key, passwords] = ["client.key", "pgpass"].map(|name| server.dir().join(name));
+    let write = |key_text: &str, password_line: &str| {
+        fs::write(&key, key_text).unwrap();
+        fs::write(&passwords, password_line).unwrap();
+        fs::set_permissions(&passwords, Permissions::from_mode(0o600)).unwrap();
+    };
+    let repair = || write(&good_key, "*:*:*:app:right-secret");
+    repair();
+    let url = format!(
+        "postgres://app@127.0.0.1:{}/postgres?sslcert={}&sslkey={}&passfile={}",
+        server.port(),
+        certificate.display(),
+        key.display(),
+        passwords.display()
+    );
+    let config = PostgresConfig::new(url).unwrap();
+    let config = config.connect_timeout(TEST_TIMEOUT);
+    let node = PostgresNode::new(config.response_timeout(TEST_TIMEOUT)).unwrap();
+    let scanner = LeakScanner::start();
+    let builder = scanner.with_settings(Redlock::builder().node(node.clone()));
+    let redlock = builder.build().unwrap();
+    let connect_and_lock = async || {
+        // This opens a new connection.
+        node.missing_objects().await.unwrap();
+        redlock.lock(RESOURCE).await.unwrap().release().await;
+    };
+
+    for _ in 0..2 {
+        write("-----BEGIN secret-----\nsecret", "*:*:app:right-secret");
+        connect_and_lock().await;
+        scanner.assert_no_leaks(&[
+            "WARN",
+            "is using the last good certificates",
+            "is using the last good password",
+        ]);
+        repair();
+        connect_and_lock().await;
+    }
 }
 
 #[tokio::test]

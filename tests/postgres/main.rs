@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `conformance`, `outages` | The shared suites, through PgBouncer and with other clients |
 //! | `connections` | Reconnects, TLS and secret redaction |
+//! | `credentials` | Renewed and unusable certificate and password files |
 //! | `runtimes` | Sharing a node between Tokio runtimes |
 //! | `notifications` | Notification routing |
 //! | `failover` | Multi-host URLs and standby promotion |
@@ -31,6 +32,7 @@ mod administrators;
 mod commits;
 mod conformance;
 mod connections;
+mod credentials;
 mod failover;
 mod fenced_leader;
 mod fencing;

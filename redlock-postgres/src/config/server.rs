@@ -16,6 +16,10 @@ impl PostgresConfig {
     /// and `PGSSLMODE`, from `~/.pgpass`, and from the certificates in `~/.postgresql`. Use
     /// `sslmode=verify-full` to encrypt the connection and verify the server's identity.
     ///
+    /// Each new connection rereads the certificate, key and password files, so you can renew them
+    /// without a restart. If they have become unusable, the node logs a
+    /// [warning](redlock_core::Warning::Risk) and keeps using their last good contents.
+    ///
     /// In addition to the common libpq parameters, the URL accepts:
     ///
     /// * `schema=NAME` and `table=NAME`, which select the lock table.
@@ -48,6 +52,9 @@ impl PostgresConfig {
     /// `sslmode` must be `require` or stricter. Pools have their own TLS settings, so calling this
     /// on a configuration created from a pool causes
     /// [`PostgresNode::new`](crate::PostgresNode::new) to fail.
+    ///
+    /// These certificates can't be replaced while the node is in use. If your CA may change, set
+    /// `sslrootcert` to a file instead, which each new connection rereads.
     pub fn root_certificates(self, pem: impl Into<Vec<u8>>) -> Self {
         self.with_certificates(|server| server.set_root_certificates(pem.into()))
     }
@@ -55,6 +62,10 @@ impl PostgresConfig {
     /// Sets the PEM-encoded certificate chain and private key used for client authentication.
     ///
     /// `sslmode` must be `require` or stricter.
+    ///
+    /// This certificate can't be renewed, so the node can't reconnect once it has expired. To renew
+    /// it without a restart, set `sslcert` and `sslkey` to files instead, which each new connection
+    /// rereads.
     pub fn client_certificate(self, chain: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         self.with_certificates(|server| server.set_client_certificate(chain.into(), key.into()))
     }

@@ -1,11 +1,49 @@
-//! Support for libpq's certificate and password files.
+//! Support for libpq's certificate and password files, which are reread for each connection.
+//!
+//! The reads are synchronous. These files are small and usually local, whereas a backlog in Tokio's
+//! blocking pool could delay a reconnect until the locks have expired.
 
 use std::{
-    env, fs,
-    path::{Path, PathBuf},
+    env, fs, io,
+    path::{self, Path, PathBuf},
+    sync::Mutex,
 };
 
-use redlock_core::ConfigError;
+use redlock_core::{ConfigError, locked};
+
+/// A value loaded from files that may be replaced, or damaged, while the node is in use.
+pub(super) struct LastGood<T>(Mutex<State<T>>);
+
+struct State<T> {
+    value: T,
+    /// Why the most recent reload failed, if it did.
+    error: Option<ConfigError>,
+}
+
+impl<T: Clone> LastGood<T> {
+    pub(super) const fn new(value: T) -> Self {
+        Self(Mutex::new(State { value, error: None }))
+    }
+
+    pub(super) fn get(&self) -> T {
+        locked(&self.0).value.clone()
+    }
+
+    pub(super) fn error(&self) -> Option<ConfigError> {
+        locked(&self.0).error.clone()
+    }
+
+    /// Replaces the value unless `load` fails. `load` receives the current value.
+    pub(super) fn reload(&self, load: impl FnOnce(&T) -> Result<T, ConfigError>) {
+        // Don't hold the mutex during I/O, since every response checks for an error.
+        let loaded = load(&self.get());
+        let mut state = locked(&self.0);
+        state.error = loaded.as_ref().err().cloned();
+        if let Ok(value) = loaded {
+            state.value = value;
+        }
+    }
+}
 
 /// The source of a PEM-encoded certificate or key.
 #[derive(Clone)]
@@ -19,21 +57,15 @@ impl Pem {
     pub(super) fn new(value: &str) -> Self {
         match value.contains("-----BEGIN") {
             true => Self::Inline(value.into()),
-            false => Self::File(value.into()),
+            false => Self::File(absolute(value)),
         }
-    }
-
-    /// The file with this name in `~/.postgresql`, if it exists.
-    pub(super) fn default_file(name: &str) -> Option<Self> {
-        let path = user_file(&format!(".postgresql/{name}"), name)?;
-        path.exists().then_some(Self::File(path))
     }
 
     #[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "only TLS needs it"))]
     pub(super) fn read(&self, description: &str) -> Result<Vec<u8>, ConfigError> {
         match self {
             Self::Inline(text) => Ok(text.clone()),
-            Self::File(path) => fs::read(path).map_err(|error| {
+            Self::File(path) => read_regular_file(path).map_err(|error| {
                 let path = path.display();
                 ConfigError::new(format!("the {description} {path} cannot be read: {error}"))
             }),
@@ -41,30 +73,48 @@ impl Pem {
     }
 }
 
-/// Lines of the form `host:port:database:user:password`.
-#[derive(Clone, Default)]
-pub(super) struct PasswordFile(String);
+/// Returns `~/.postgresql`, or its equivalent on Windows.
+pub(super) fn default_certificate_dir() -> Option<PathBuf> {
+    user_file(".postgresql", "")
+}
+
+/// A file with lines of the form `host:port:database:user:password`.
+#[derive(Clone)]
+pub(super) struct PasswordFile(PathBuf);
 
 impl PasswordFile {
-    /// Reads the given file, defaulting to `~/.pgpass`. As in libpq, the file is ignored if it's
-    /// missing or accessible to other users.
-    pub(super) fn read(path: Option<&str>) -> Self {
-        let path = path.map(PathBuf::from);
-        let path = path.or_else(|| user_file(".pgpass", "pgpass.conf"));
-        let path = path.filter(|path| is_private_file(path));
-        let bytes = path.and_then(|path| fs::read(path).ok());
-        Self(String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
+    /// Uses the given path, defaulting to `~/.pgpass`. The file doesn't have to exist.
+    pub(super) fn new(path: Option<&str>) -> Option<Self> {
+        let path = path.map(absolute);
+        path.or_else(|| user_file(".pgpass", "pgpass.conf"))
+            .map(Self)
     }
 
-    /// Returns the password from the first line matching the host, port, database and user.
-    pub(super) fn find(&self, target: [&str; 4]) -> Option<String> {
-        let lines = self.0.lines().filter(|line| !line.starts_with('#'));
-        lines.map(fields).find_map(|fields| {
-            let mut pairs = fields.iter().zip(target);
-            let is_match = pairs.all(|(field, target)| field == "*" || field == target);
-            fields.into_iter().nth(4).filter(|_| is_match)
-        })
+    /// Reads the password for a host, port, database and user. As in libpq, the file must not be
+    /// accessible to other users.
+    pub(super) fn read(&self, target: [&str; 4]) -> Result<String, ConfigError> {
+        let reason = match read_regular_file(&self.0) {
+            Err(error) => format!("cannot be read: {error}"),
+            Ok(_) if is_shared(&self.0) => {
+                "is accessible to other users: set its permissions to 0600".to_owned()
+            }
+            Ok(bytes) => match find_password(&String::from_utf8_lossy(&bytes), target) {
+                Some(password) if !password.is_empty() => return Ok(password),
+                _ => "has no entry for this connection: add one".to_owned(),
+            },
+        };
+        Err(ConfigError::new(format!("{} {reason}", self.0.display())))
     }
+}
+
+/// Returns the password from the first line matching the host, port, database and user.
+fn find_password(text: &str, target: [&str; 4]) -> Option<String> {
+    let lines = text.lines().filter(|line| !line.starts_with('#'));
+    lines.map(fields).find_map(|fields| {
+        let mut pairs = fields.iter().zip(target);
+        let is_match = pairs.all(|(field, target)| field == "*" || field == target);
+        fields.into_iter().nth(4).filter(|_| is_match)
+    })
 }
 
 /// Splits a line on colons, honoring backslash escapes.
@@ -92,15 +142,29 @@ fn user_file(unix_path: &str, windows_path: &str) -> Option<PathBuf> {
     }
 }
 
-fn is_private_file(path: &Path) -> bool {
-    let Ok(metadata) = path.metadata() else {
-        return false;
-    };
-    #[cfg(unix)]
-    if std::os::unix::fs::MetadataExt::mode(&metadata) & 0o077 != 0 {
-        return false;
+/// Resolves a path now, so that changing the working directory can't select a different file.
+fn absolute(path: &str) -> PathBuf {
+    path::absolute(path).unwrap_or_else(|_| path.into())
+}
+
+/// Reads a file, rejecting pipes and devices because they could block forever.
+fn read_regular_file(path: &Path) -> io::Result<Vec<u8>> {
+    if !path.metadata()?.is_file() {
+        return Err(io::Error::other("expected a regular file"));
     }
-    metadata.is_file()
+    fs::read(path)
+}
+
+#[cfg(unix)]
+fn is_shared(path: &Path) -> bool {
+    use std::os::unix::fs::MetadataExt;
+
+    !path.metadata().is_ok_and(|file| file.mode() & 0o077 == 0)
+}
+
+#[cfg(not(unix))]
+const fn is_shared(_: &Path) -> bool {
+    false
 }
 
 #[cfg(test)]
@@ -111,9 +175,9 @@ mod tests {
     fn pgpass_lookup_uses_first_matching_line() {
         let lines =
             "#h:*:*:*:comment\nh:1:db\nh:2:*:*:other\n\\:\\:1:*:*:u:a\\:b\\\\\r\n*:*:db:u:last";
-        let file = PasswordFile(lines.to_owned());
-        assert_eq!(file.find(["::1", "1", "db", "u"]).unwrap(), r"a:b\");
-        assert_eq!(file.find(["h", "1", "db", "u"]).unwrap(), "last");
-        assert_eq!(file.find(["#h", "1", "db", "v"]), None);
+        let find = |target| find_password(lines, target);
+        assert_eq!(find(["::1", "1", "db", "u"]).unwrap(), r"a:b\");
+        assert_eq!(find(["h", "1", "db", "u"]).unwrap(), "last");
+        assert_eq!(find(["#h", "1", "db", "v"]), None);
     }
 }

@@ -8,7 +8,7 @@ use tokio_postgres::{
     config::{Host, TargetSessionAttrs},
 };
 
-use super::files::PasswordFile;
+use super::files::{LastGood, PasswordFile};
 
 /// One of a node's hosts.
 pub(super) struct Endpoint {
@@ -16,11 +16,25 @@ pub(super) struct Endpoint {
     pub(super) address: String,
     pub(super) config: Config,
     pub(super) is_socket: bool,
+    /// `None` if `config` has its own password or there is no password file to search.
+    pub(super) password: Option<FilePassword>,
+}
+
+/// An endpoint's entry in the password file.
+pub(super) struct FilePassword {
+    file: PasswordFile,
+    /// The host, port, database and user.
+    target: [String; 4],
+    /// `None` until the file has had an entry.
+    pub(super) current: LastGood<Option<String>>,
 }
 
 impl Endpoint {
     /// Returns at least one endpoint.
-    pub(super) fn all(config: &Config, passwords: &PasswordFile) -> Result<Vec<Self>, ConfigError> {
+    pub(super) fn all(
+        config: &Config,
+        passwords: Option<&PasswordFile>,
+    ) -> Result<Vec<Self>, ConfigError> {
         let hosts = config.get_hosts().len();
         let addresses = config.get_hostaddrs().len();
         let ports = config.get_ports().len();
@@ -45,7 +59,12 @@ impl Endpoint {
         )))
     }
 
-    fn new(mut config: Config, all: &Config, index: usize, passwords: &PasswordFile) -> Self {
+    fn new(
+        mut config: Config,
+        all: &Config,
+        index: usize,
+        passwords: Option<&PasswordFile>,
+    ) -> Self {
         let ip_address = all.get_hostaddrs().get(index);
         let name = match (all.get_hosts().get(index), ip_address) {
             (Some(Host::Tcp(name)), _) if !name.is_empty() => name.clone(),
@@ -61,11 +80,9 @@ impl Endpoint {
         if let Some(ip_address) = ip_address {
             config.hostaddr(*ip_address);
         }
-        if config.get_password().is_none()
-            && let Some(password) = find_password(passwords, &config, &name, port)
-        {
-            config.password(password);
-        }
+        let password = passwords
+            .filter(|_| config.get_password().is_none())
+            .and_then(|file| FilePassword::new(file, &config, &name, port));
         Self {
             address: match name.contains(':') {
                 true => format!("[{name}]:{port}"),
@@ -73,20 +90,40 @@ impl Endpoint {
             },
             is_socket: !matches!(config.get_hosts(), [Host::Tcp(_)]),
             config,
+            password,
         }
     }
 }
 
-fn find_password(file: &PasswordFile, config: &Config, host: &str, port: u16) -> Option<String> {
-    let host = if host == default_host() {
-        "localhost"
-    } else {
-        host
-    };
-    let user = config.get_user().map(str::to_owned);
-    let user = user.or_else(|| whoami::username().ok())?;
-    let database = config.get_dbname().unwrap_or(&user);
-    file.find([host, &port.to_string(), database, &user])
+impl FilePassword {
+    fn new(file: &PasswordFile, config: &Config, host: &str, port: u16) -> Option<Self> {
+        let host = if host == default_host() {
+            "localhost"
+        } else {
+            host
+        };
+        let user = config.get_user().map(str::to_owned);
+        let user = user.or_else(|| whoami::username().ok())?;
+        let database = config.get_dbname().unwrap_or(&user).to_owned();
+        let password = Self {
+            file: file.clone(),
+            target: [host.to_owned(), port.to_string(), database, user],
+            current: LastGood::new(None),
+        };
+        password.reload();
+        Some(password)
+    }
+
+    /// Rereads the file, and returns its password or else the last one that it contained.
+    pub(super) fn reload(&self) -> Option<String> {
+        let target = self.target.each_ref().map(String::as_str);
+        self.current.reload(|last| match self.file.read(target) {
+            // Most applications don't use the file at all.
+            Err(_) if last.is_none() => Ok(None),
+            result => result.map(Some),
+        });
+        self.current.get()
+    }
 }
 
 /// Returns the host to use if the URL omits one. libpq's default is set at compile time, and Linux

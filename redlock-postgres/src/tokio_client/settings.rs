@@ -1,6 +1,6 @@
 //! Connection settings for the built-in `tokio-postgres` client.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use redlock_core::ConfigError;
 use tokio_postgres::{
@@ -10,7 +10,7 @@ use tokio_postgres::{
 
 use super::{
     TokioConnector,
-    files::{PasswordFile, Pem},
+    files::{PasswordFile, Pem, default_certificate_dir},
     hosts::Endpoint,
     url::{Parameters, invalid},
 };
@@ -20,7 +20,7 @@ use crate::table::APPLICATION_NAME;
 pub(crate) struct ServerSettings {
     config: Config,
     tls: TlsSettings,
-    passwords: PasswordFile,
+    passwords: Option<PasswordFile>,
     /// Whether the application supplied certificates, which a plaintext connection would ignore.
     needs_tls: bool,
 }
@@ -32,6 +32,10 @@ pub(super) struct TlsSettings {
     pub(super) roots: Option<Pem>,
     pub(super) certificate: Option<Pem>,
     pub(super) key: Option<Pem>,
+    /// Where to look for files that weren't specified, if anywhere.
+    default_dir: Option<PathBuf>,
+    /// Whether `sslrootcert=system` overrides the default root certificate file.
+    trusts_system: bool,
 }
 
 /// The `sslmode` values, ordered from weakest to strictest.
@@ -57,7 +61,8 @@ impl ServerSettings {
         } else if is_required && !cfg!(feature = "tls") {
             "this sslmode requires the `postgres-tls-aws-lc` or `postgres-tls-ring` feature"
         } else {
-            return TokioConnector::new(Endpoint::all(&self.config, &self.passwords)?, &self.tls);
+            let endpoints = Endpoint::all(&self.config, self.passwords.as_ref())?;
+            return TokioConnector::new(endpoints, &self.tls);
         };
         Err(ConfigError::new(reason))
     }
@@ -86,7 +91,7 @@ impl ServerSettings {
         if parameters.get("keepalives_idle").is_none() {
             config.keepalives_idle(KEEPALIVE_IDLE);
         }
-        let passwords = PasswordFile::read(parameters.get("passfile"));
+        let passwords = PasswordFile::new(parameters.get("passfile"));
         Ok(Self::from_parts(
             config,
             TlsSettings::new(parameters)?,
@@ -94,7 +99,7 @@ impl ServerSettings {
         ))
     }
 
-    fn from_parts(mut config: Config, tls: TlsSettings, passwords: PasswordFile) -> Self {
+    fn from_parts(mut config: Config, tls: TlsSettings, passwords: Option<PasswordFile>) -> Self {
         if config.get_application_name().is_none() {
             config.application_name(APPLICATION_NAME);
         }
@@ -124,7 +129,7 @@ impl From<Config> for ServerSettings {
             mode,
             ..TlsSettings::default()
         };
-        Self::from_parts(config, tls, PasswordFile::default())
+        Self::from_parts(config, tls, None)
     }
 }
 
@@ -150,22 +155,38 @@ impl TlsSettings {
                 ));
             }
         };
-        let pem = |name, default| {
-            let explicit = parameters.get(name).map(Pem::new);
-            explicit.or_else(|| Pem::default_file(default))
+        let pem = |name| parameters.get(name).map(Pem::new);
+        let explicit = Self {
+            mode,
+            roots: pem("sslrootcert").filter(|_| !trusts_system),
+            certificate: pem("sslcert"),
+            key: pem("sslkey"),
+            default_dir: default_certificate_dir(),
+            trusts_system,
         };
-        let roots = pem("sslrootcert", "root.crt").filter(|_| !trusts_system);
-        if mode != TlsMode::Disable && roots.is_some() && Pem::default_file("root.crl").is_some() {
+        explicit.with_default_files()
+    }
+
+    /// Fills in anything that is unset with the default files that currently exist.
+    ///
+    /// From then on, those files are required. Otherwise, deleting `root.crt` would turn off
+    /// verification.
+    pub(super) fn with_default_files(mut self) -> Result<Self, ConfigError> {
+        let find = |name| {
+            let path = self.default_dir.as_ref()?.join(name);
+            path.exists().then_some(Pem::File(path))
+        };
+        if !self.trusts_system {
+            self.roots = self.roots.or_else(|| find("root.crt"));
+        }
+        self.certificate = self.certificate.or_else(|| find("postgresql.crt"));
+        self.key = self.key.or_else(|| find("postgresql.key"));
+        if self.mode != TlsMode::Disable && self.roots.is_some() && find("root.crl").is_some() {
             return Err(ConfigError::new(
                 "revocation lists are unsupported: remove ~/.postgresql/root.crl",
             ));
         }
-        Ok(Self {
-            mode,
-            roots,
-            certificate: pem("sslcert", "postgresql.crt"),
-            key: pem("sslkey", "postgresql.key"),
-        })
+        Ok(self)
     }
 }
 
@@ -179,7 +200,7 @@ mod tests {
 
     fn endpoints(url: &str) -> Result<Vec<Endpoint>, ConfigError> {
         let settings = ServerSettings::new(&Parameters::parse(url, |_| None)?)?;
-        Endpoint::all(&settings.config, &settings.passwords)
+        Endpoint::all(&settings.config, settings.passwords.as_ref())
     }
 
     #[test]
