@@ -46,6 +46,10 @@ impl Connector<Self> for FakeClient {
         Ok(Opened::new(self.clone()))
     }
 
+    fn is_borrowed(&self) -> bool {
+        false
+    }
+
     async fn open_subscriber(
         &self,
         _: Duration,
