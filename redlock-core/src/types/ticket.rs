@@ -14,6 +14,11 @@ use super::{
 ///
 /// `Display` and `FromStr` use the format `<number>:<id>:<reservation in milliseconds>`. The fields
 /// are zero-padded, so the strings sort in the same order as the tickets.
+///
+/// # Stability
+///
+/// Like the rest of the [queue protocol](crate::LockNode#queues), this type and its string format
+/// are exempt from semantic versioning and may change in any release.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug, derive_more::Display,
 )]
