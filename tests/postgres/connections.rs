@@ -20,7 +20,10 @@ use sqlx::{
     ConnectOptions,
     postgres::{PgConnectOptions, PgSslMode},
 };
-use tokio::time::{sleep, timeout};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    time::{sleep, timeout},
+};
 use tokio_postgres::Config;
 
 use crate::support::{
@@ -231,6 +234,42 @@ async fn required_tls_does_not_fall_back_to_plaintext() {
     let node = open(&format!("{}?sslmode=require", server.url()));
     let error = node.inspect(&resource("r")).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+}
+
+/// Without root certificates, `prefer` accepts any certificate, so libpq would have encrypted the
+/// connection.
+#[tokio::test]
+async fn failed_tls_handshake_is_not_retried_in_plaintext() {
+    const SSL_REQUEST_CODE: u32 = 80_877_103;
+
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let node = open(&format!(
+        "postgres://app:secret@{address}/db?sslmode=prefer"
+    ));
+    let until_plaintext = async {
+        // Keep the sockets open, since closing them could reset a connection before the client has
+        // read the response.
+        let mut sockets = Vec::new();
+        loop {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let _length = socket.read_u32().await.unwrap();
+            if socket.read_u32().await.unwrap() != SSL_REQUEST_CODE {
+                return;
+            }
+            socket.write_all(b"S").await.unwrap();
+            // Wait for the client to start the handshake.
+            socket.read_u8().await.unwrap();
+            socket.write_all(b"this is not a handshake").await.unwrap();
+            sockets.push(socket);
+        }
+    };
+    let name = resource("r");
+    let error = tokio::select! {
+        () = until_plaintext => panic!("the node connected without TLS"),
+        result = node.inspect(&name) => result.unwrap_err(),
+    };
+    assert!(error.to_string().contains("TLS handshake"), "{error}");
 }
 
 #[tokio::test]

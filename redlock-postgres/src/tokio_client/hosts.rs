@@ -168,3 +168,24 @@ fn without_hosts(from: &Config) -> Config {
     }
     config
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pgpass_lookup_treats_only_the_default_socket_as_localhost() {
+        let passwords = PasswordFile::new(Some("missing.pgpass"));
+        for (host, expected) in [
+            ("", "localhost"),
+            (default_host(), "localhost"),
+            ("/other/sockets", "/other/sockets"),
+        ] {
+            let mut config = Config::new();
+            config.host(host).user("app").dbname("shop");
+            let mut endpoints = Endpoint::all(&config, passwords.as_ref()).unwrap();
+            let password = endpoints.remove(0).password.unwrap();
+            assert_eq!(password.target, [expected, "5432", "shop", "app"]);
+        }
+    }
+}

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_core::{Delivery, FailureKind, LockNode, NodeError, Vote};
+use redlock_core::{Delivery, FailureKind, LockNode, NodeError, ResourceSet, Vote};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter,
@@ -91,6 +91,19 @@ async fn missing_acl_permission_is_a_configuration_error(adapter: Adapter) {
     let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
     assert_misconfigured(&adapter.open(&url), "permissions").await;
     assert!(!exists(&server, "r"));
+}
+
+each_adapter!(multi_lock_that_fails_halfway_leaves_no_key);
+async fn multi_lock_that_fails_halfway_leaves_no_key(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    // The script may access both keys, but can only set the first. Selectors require Redis 7.
+    let user = ["ACL", "SETUSER", "default", "-set", "(+set ~a)"];
+    server.cmd::<()>(&user).unwrap();
+    let node = adapter.open(&server.url());
+    let both = ResourceSet::new([resource("a"), resource("b")]).unwrap();
+    let result = node.acquire(&both, &token("mine"), ttl(HOUR)).await;
+    assert_eq!(result.unwrap_err().kind(), FailureKind::Misconfigured);
+    assert!(!exists(&server, "a"));
 }
 
 each_adapter!(documented_acl_allows_locking);
