@@ -19,8 +19,7 @@ use tokio_postgres::{AsyncMessage, NoTls};
 
 use crate::support::{
     LONG, MS, acquire, acquire_sql, acquire_with_ticket, advance_time, begin_with, builder, config,
-    hour, is_held_by_another, open, redlock, resource, token, wait_until, wait_until_blocked,
-    with_test_timeouts,
+    hour, is_held_by_another, open, redlock, resource, token, wait_until, with_test_timeouts,
 };
 
 #[tokio::test]
@@ -30,8 +29,14 @@ async fn ttl_starts_after_waiting_for_table_lock() {
     node.notify(&resource("r")).await.unwrap();
     let blocker = begin_with(&server, "LOCK redlocks.locks").await;
     let (vote, unblocked_at) = join!(acquire(&node, "r", "mine"), async {
-        wait_until_blocked(&server).await;
-        let now = server.sql("SELECT clock_timestamp()").unwrap();
+        // The statement only blocks briefly, so poll on an open connection. Starting `psql` for
+        // each query is slow enough to miss it.
+        let blocked = "SELECT FROM pg_locks WHERE NOT granted";
+        let until_blocked =
+            async { while blocker.query(blocked, &[]).await.unwrap().is_empty() {} };
+        timeout(LONG, until_blocked).await.unwrap();
+        let now = blocker.query_one("SELECT clock_timestamp()::text", &[]);
+        let now: String = now.await.unwrap().get(0);
         blocker.batch_execute("COMMIT").await.unwrap();
         now
     });
