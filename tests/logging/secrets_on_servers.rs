@@ -385,17 +385,21 @@ async fn unusable_postgres_files_warn_each_time_and_leak_no_secret() {
     server.sql(role).unwrap();
     let certificate = server.certificate().unwrap();
     let good_key = fs::read_to_string(certificate.with_file_name("key.pem")).unwrap();
-    let [key, passwords] = ["client.key", "pgpass"].map(|name| server.dir().join(name));
-    let write = |key_text: &str, password_line: &str| {
+    let good_root = fs::read_to_string(certificate).unwrap();
+    let [root, key, passwords] =
+        ["root.crt", "client.key", "pgpass"].map(|name| server.dir().join(name));
+    let write = |root_text: &str, key_text: &str, password_line: &str| {
+        fs::write(&root, root_text).unwrap();
         fs::write(&key, key_text).unwrap();
         fs::write(&passwords, password_line).unwrap();
         fs::set_permissions(&passwords, Permissions::from_mode(0o600)).unwrap();
     };
-    let repair = || write(&good_key, "*:*:*:app:right-secret");
+    let repair = || write(&good_root, &good_key, "*:*:*:app:right-secret");
     repair();
     let url = format!(
-        "postgres://app@127.0.0.1:{}/postgres?sslcert={}&sslkey={}&passfile={}",
+        "postgres://app@127.0.0.1:{}/postgres?sslrootcert={}&sslcert={}&sslkey={}&passfile={}",
         server.port(),
+        root.display(),
         certificate.display(),
         key.display(),
         passwords.display()
@@ -413,11 +417,13 @@ async fn unusable_postgres_files_warn_each_time_and_leak_no_secret() {
     };
 
     for _ in 0..2 {
-        write("-----BEGIN secret-----\nsecret", "*:*:app:right-secret");
+        let damaged = "-----BEGIN secret-----\nsecret";
+        write(damaged, damaged, "*:*:app:right-secret");
         connect_and_lock().await;
         scanner.assert_no_leaks(&[
             "WARN",
-            "is using the last good certificates",
+            "is using the last good root certificate",
+            "is using the last good client certificate",
             "is using the last good password",
         ]);
         repair();

@@ -10,10 +10,16 @@ use std::{
 };
 
 use redlock_testkit::NodeExt;
-use redlocks::{node::LockNode, postgres::PostgresNode};
+use redlocks::{
+    node::LockNode,
+    postgres::{PostgresConfig, PostgresNode},
+};
 use redlocks_tests::postgres::{Postgres, PostgresOptions};
 
 use crate::support::{open, resource, wait_until};
+
+const STALE_ROOT: &str = "stale_root_certificate";
+const STALE_CLIENT: &str = "stale_client_certificate";
 
 #[tokio::test]
 async fn new_connections_use_renewed_tls_client_certificate() {
@@ -54,24 +60,58 @@ async fn unusable_tls_files_fall_back_to_last_good_ones() {
     site.serve("new");
     assert_connects(&node, &[]).await;
 
-    for name in ["root.crt", "postgresql.crt", "postgresql.key"] {
+    for (name, warning) in [
+        ("root.crt", STALE_ROOT),
+        ("postgresql.crt", STALE_CLIENT),
+        ("postgresql.key", STALE_CLIENT),
+    ] {
         let path = site.files.join(name);
         let good = fs::read(&path).unwrap();
         for damaged in [b"damaged", &good[..good.len() / 2], &[]] {
             fs::write(&path, damaged).unwrap();
-            assert_connects(&node, &["stale_certificates"]).await;
+            assert_connects(&node, &[warning]).await;
         }
         fs::remove_file(&path).unwrap();
-        assert_connects(&node, &["stale_certificates"]).await;
+        assert_connects(&node, &[warning]).await;
         // Opening a FIFO would block until there is a writer.
         run(Command::new("mkfifo").arg(&path));
-        assert_connects(&node, &["stale_certificates"]).await;
+        assert_connects(&node, &[warning]).await;
         fs::remove_file(&path).unwrap();
         fs::write(&path, good).unwrap();
         assert_connects(&node, &[]).await;
     }
     site.install("old-client.key", "postgresql.key");
-    assert_connects(&node, &["stale_certificates"]).await;
+    assert_connects(&node, &[STALE_CLIENT]).await;
+}
+
+#[tokio::test]
+async fn tls_root_is_replaced_while_client_key_is_mismatched() {
+    let site = Site::start();
+    let node = site.open_with_certificates();
+    site.install("new-client.crt", "postgresql.crt");
+
+    site.install("new-server.crt", "root.crt");
+    assert_distrusts_server(&node).await;
+    site.serve("new");
+    assert_connects(&node, &[STALE_CLIENT]).await;
+    assert_warns(&node, STALE_CLIENT, "the client key cannot be used");
+}
+
+#[tokio::test]
+async fn tls_client_certificate_is_renewed_while_root_is_missing() {
+    let site = Site::start();
+    let node = site.open_with_certificates();
+    fs::remove_file(site.files.join("root.crt")).unwrap();
+
+    site.install_client("new");
+    site.accept_client("new");
+    assert_connects(&node, &[STALE_ROOT]).await;
+
+    // Neither problem hides the other.
+    fs::remove_file(site.files.join("postgresql.key")).unwrap();
+    assert_connects(&node, &[STALE_ROOT, STALE_CLIENT]).await;
+    assert_warns(&node, STALE_ROOT, "root.crt cannot be read");
+    assert_warns(&node, STALE_CLIENT, "postgresql.key cannot be read");
 }
 
 #[tokio::test]
@@ -100,36 +140,50 @@ async fn new_connections_use_last_good_password_from_password_file() {
 }
 
 #[tokio::test]
-async fn default_tls_and_password_files_may_appear_change_and_vanish() {
-    let Some(home) = own_home("default_tls_and_password_files_may_appear_change_and_vanish") else {
+async fn default_tls_and_password_files_may_change_and_vanish() {
+    let Some(home) = own_home("default_tls_and_password_files_may_change_and_vanish") else {
         return;
     };
-    let mut site = Site::start();
-    site.files = home.join(".postgresql");
-    fs::create_dir_all(&site.files).unwrap();
+    let site = Site::start_in(&home);
+    site.install_client("old");
+    site.install("old-server.crt", "root.crt");
     let [client, app] = ["client", "app"].map(|role| open(&site.url(role, "sslmode=require")));
-    client.missing_objects().await.unwrap_err();
+    assert_connects(&client, &[]).await;
     app.missing_objects().await.unwrap_err();
 
     write_password(&home.join(".pgpass"), "old");
     assert_connects(&app, &[]).await;
-    for age in ["old", "new"] {
-        site.install_client(age);
-        site.install(&format!("{age}-server.crt"), "root.crt");
-        site.accept_client(age);
-        site.serve(age);
-        assert_connects(&client, &[]).await;
-    }
 
+    // A revocation list prevents creating a node, but must not block a running node's renewal.
     fs::write(site.files.join("root.crl"), "").unwrap();
-    assert_connects(&client, &["stale_certificates"]).await;
-    fs::remove_file(site.files.join("root.crl")).unwrap();
+    site.install_client("new");
+    site.install("new-server.crt", "root.crt");
+    site.accept_client("new");
+    site.serve("new");
+    assert_connects(&client, &[]).await;
+    let error = PostgresConfig::new(site.url("client", "sslmode=require")).unwrap_err();
+    assert!(error.to_string().contains("root.crl"), "{error}");
 
     // Without a root certificate, `require` would accept any server.
     fs::remove_file(site.files.join("root.crt")).unwrap();
-    assert_connects(&client, &["stale_certificates"]).await;
+    assert_connects(&client, &[STALE_ROOT]).await;
     site.serve("old");
     assert_distrusts_server(&client).await;
+}
+
+#[tokio::test]
+async fn default_tls_root_that_appears_later_does_not_turn_off_encryption() {
+    let name = "default_tls_root_that_appears_later_does_not_turn_off_encryption";
+    let Some(home) = own_home(name) else {
+        return;
+    };
+    let site = Site::start_in(&home);
+    let node = open(&site.url("app:old", "sslmode=prefer"));
+    assert_connects(&node, &[]).await;
+
+    // The server rejects plaintext, so a fallback would fail to connect.
+    site.install("new-server.crt", "root.crt");
+    assert_connects(&node, &[]).await;
 }
 
 /// Opens a new connection, and asserts which warnings the node then reports.
@@ -139,6 +193,12 @@ async fn assert_connects(node: &PostgresNode, warnings: &[&str]) {
     let kinds = info.risks().map(|(kind, _)| kind);
     let kinds: Vec<_> = kinds.filter(|kind| kind.starts_with("stale")).collect();
     assert_eq!(kinds, warnings);
+}
+
+fn assert_warns(node: &PostgresNode, warning: &str, reason: &str) {
+    let info = node.info();
+    let (_, text) = info.risks().find(|(kind, _)| *kind == warning).unwrap();
+    assert!(text.contains(reason), "{text}");
 }
 
 async fn assert_distrusts_server(node: &PostgresNode) {
@@ -176,6 +236,14 @@ impl Site {
         let site = Self { server, files };
         site.accept_client("old");
         site.serve("old");
+        site
+    }
+
+    /// Starts a site whose files go in the default directory under `home`.
+    fn start_in(home: &Path) -> Self {
+        let mut site = Self::start();
+        site.files = home.join(".postgresql");
+        fs::create_dir_all(&site.files).unwrap();
         site
     }
 
@@ -232,7 +300,7 @@ fn own_home(test: &str) -> Option<PathBuf> {
     if let Some(home) = env::var_os(VARIABLE) {
         return Some(home.into());
     }
-    let home = env::temp_dir().join(format!("redlocks-home-{}", process::id()));
+    let home = env::temp_dir().join(format!("redlocks-home-{}-{test}", process::id()));
     let mut child = Command::new(env::current_exe().unwrap());
     child.args(["--exact", &format!("credentials::{test}")]);
     let output = child.env("HOME", &home).env(VARIABLE, &home).output();

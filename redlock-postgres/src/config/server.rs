@@ -18,7 +18,9 @@ impl PostgresConfig {
     ///
     /// Each new connection rereads the certificate, key and password files, so you can renew them
     /// without a restart. If they have become unusable, the node logs a
-    /// [warning](redlock_core::Warning::Risk) and keeps using their last good contents.
+    /// [warning](redlock_core::Warning::Risk) and keeps using their last good contents. Files in
+    /// `~/.postgresql` are only used if they exist when you call this method, and the system's
+    /// trusted CAs are never reloaded.
     ///
     /// In addition to the common libpq parameters, the URL accepts:
     ///

@@ -61,6 +61,12 @@ impl Pem {
         }
     }
 
+    /// Returns the file with this name in `~/.postgresql`, if it exists.
+    pub(super) fn default_file(name: &str) -> Option<Self> {
+        let path = user_file(&format!(".postgresql/{name}"), name)?;
+        path.exists().then_some(Self::File(path))
+    }
+
     #[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "only TLS needs it"))]
     pub(super) fn read(&self, description: &str) -> Result<Vec<u8>, ConfigError> {
         match self {
@@ -71,11 +77,6 @@ impl Pem {
             }),
         }
     }
-}
-
-/// Returns `~/.postgresql`, or its equivalent on Windows.
-pub(super) fn default_certificate_dir() -> Option<PathBuf> {
-    user_file(".postgresql", "")
 }
 
 /// A file with lines of the form `host:port:database:user:password`.

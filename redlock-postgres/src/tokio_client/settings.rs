@@ -1,6 +1,6 @@
 //! Connection settings for the built-in `tokio-postgres` client.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
 use redlock_core::ConfigError;
 use tokio_postgres::{
@@ -10,7 +10,7 @@ use tokio_postgres::{
 
 use super::{
     TokioConnector,
-    files::{PasswordFile, Pem, default_certificate_dir},
+    files::{PasswordFile, Pem},
     hosts::Endpoint,
     url::{Parameters, invalid},
 };
@@ -32,10 +32,6 @@ pub(super) struct TlsSettings {
     pub(super) roots: Option<Pem>,
     pub(super) certificate: Option<Pem>,
     pub(super) key: Option<Pem>,
-    /// Where to look for files that weren't specified, if anywhere.
-    default_dir: Option<PathBuf>,
-    /// Whether `sslrootcert=system` overrides the default root certificate file.
-    trusts_system: bool,
 }
 
 /// The `sslmode` values, ordered from weakest to strictest.
@@ -155,38 +151,25 @@ impl TlsSettings {
                 ));
             }
         };
-        let pem = |name| parameters.get(name).map(Pem::new);
-        let explicit = Self {
-            mode,
-            roots: pem("sslrootcert").filter(|_| !trusts_system),
-            certificate: pem("sslcert"),
-            key: pem("sslkey"),
-            default_dir: default_certificate_dir(),
-            trusts_system,
+        // Default files are only looked up here. If `root.crt` were optional for each connection,
+        // deleting it would turn off verification, and adding one for another server would make
+        // `prefer` fall back to plaintext.
+        let pem = |name, default| {
+            let explicit = parameters.get(name).map(Pem::new);
+            explicit.or_else(|| Pem::default_file(default))
         };
-        explicit.with_default_files()
-    }
-
-    /// Fills in anything that is unset with the default files that currently exist.
-    ///
-    /// From then on, those files are required. Otherwise, deleting `root.crt` would turn off
-    /// verification.
-    pub(super) fn with_default_files(mut self) -> Result<Self, ConfigError> {
-        let find = |name| {
-            let path = self.default_dir.as_ref()?.join(name);
-            path.exists().then_some(Pem::File(path))
-        };
-        if !self.trusts_system {
-            self.roots = self.roots.or_else(|| find("root.crt"));
-        }
-        self.certificate = self.certificate.or_else(|| find("postgresql.crt"));
-        self.key = self.key.or_else(|| find("postgresql.key"));
-        if self.mode != TlsMode::Disable && self.roots.is_some() && find("root.crl").is_some() {
+        let roots = pem("sslrootcert", "root.crt").filter(|_| !trusts_system);
+        if mode != TlsMode::Disable && roots.is_some() && Pem::default_file("root.crl").is_some() {
             return Err(ConfigError::new(
                 "revocation lists are unsupported: remove ~/.postgresql/root.crl",
             ));
         }
-        Ok(self)
+        Ok(Self {
+            mode,
+            roots,
+            certificate: pem("sslcert", "postgresql.crt"),
+            key: pem("sslkey", "postgresql.key"),
+        })
     }
 }
 
