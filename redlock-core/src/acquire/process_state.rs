@@ -1,9 +1,12 @@
 //! The link between the two queues: this process's progress in the process queue, which outlives
 //! whichever task currently owns the local lock.
 
-use std::sync::{Arc, Mutex, atomic::AtomicBool};
+use std::{
+    mem,
+    sync::{Arc, Mutex, atomic::AtomicBool},
+};
 
-use futures::future::BoxFuture;
+use futures::{channel::oneshot, future::BoxFuture};
 
 use super::spec::LockSpec;
 use crate::{
@@ -11,7 +14,7 @@ use crate::{
     held::Guard,
     outcome::{Action, Error, Report},
     rules::{FailureClass, PollSchedule, Responses, Retry},
-    runtime::locked,
+    runtime::{DropSignal, locked},
     types::ResourceSet,
 };
 
@@ -19,6 +22,7 @@ use crate::{
 #[derive(Default)]
 pub(super) struct ProcessState {
     reason: Mutex<WaitReason>,
+    turn_ended: Mutex<DropSignal>,
     /// This process's ticket in the queue on the nodes.
     pub(super) ticket: Mutex<Option<Arc<StoredTicket>>>,
     pub(super) polls: Mutex<PollSchedule>,
@@ -92,8 +96,24 @@ impl ProcessState {
             .then_some(*error)
     }
 
+    /// Records an attempt's outcome, which [ends the turn](Self::end_turn).
     pub(super) fn set_reason(&self, reason: WaitReason) {
         *locked(&self.reason) = reason;
+        self.end_turn();
+    }
+
+    /// Resolves at the next call to [`end_turn`](Self::end_turn).
+    pub(super) fn subscribe_turn_end(&self) -> oneshot::Receiver<()> {
+        locked(&self.turn_ended).subscribe()
+    }
+
+    /// Signals that the task with the local lock has had its chance at the distributed lock. Tries
+    /// that queued up during the previous release stop waiting, since the task may now keep the
+    /// local lock indefinitely.
+    pub(super) fn end_turn(&self) {
+        let signal = mem::take(&mut *locked(&self.turn_ended));
+        // This invokes wakers, so the mutex must already be unlocked.
+        drop(signal);
     }
 
     pub(super) fn record_failure(&self, error: &Error) {
