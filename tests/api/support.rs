@@ -13,6 +13,7 @@ use redlocks::{
     runtime::{Runtime, TokioRuntime},
 };
 use redlocks_tests::FLUSH_TIMEOUT;
+use tokio::{sync::oneshot, task::coop};
 
 /// Nodes labeled `a`, `b`, `c` and so on, plus a seeded RNG shared by their clients.
 pub(crate) struct Nodes(pub(crate) Vec<Arc<FaultyNode<MemoryNode>>>, Arc<SimRandom>);
@@ -138,4 +139,15 @@ pub(crate) fn paused_runtime() -> tokio::runtime::Runtime {
         .start_paused(true)
         .build()
         .unwrap()
+}
+
+/// Spends the task's cooperative budget and returns a signal that has already fired. Tokio reports
+/// such a signal as pending until the task has yielded.
+pub(crate) async fn signal_without_budget() -> oneshot::Receiver<()> {
+    while coop::has_budget_remaining() {
+        coop::consume_budget().await;
+    }
+    let (sender, signal) = oneshot::channel();
+    sender.send(()).unwrap();
+    signal
 }

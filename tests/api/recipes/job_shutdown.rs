@@ -16,7 +16,7 @@ use tokio::{
 use super::{builder, process};
 use crate::{
     lock::event_log::EventLog,
-    support::{MS, Nodes, SECOND},
+    support::{MS, Nodes, SECOND, signal_without_budget},
 };
 
 #[tokio::test(start_paused = true)]
@@ -27,6 +27,14 @@ async fn signal_before_the_call_sends_no_requests() {
     assert_eq!(host.log.read_all(), [""; 0]);
     let calls = host.nodes.memory(0).calls();
     assert_eq!((calls.inspect, calls.acquire), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn signal_is_noticed_by_a_task_that_has_spent_its_budget() {
+    let host = Host::new();
+    let signal = signal_without_budget().await;
+    let result = host.job().run_with_shutdown(signal, must_not_run).await;
+    assert_eq!(result.unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::process;
-use crate::support::{MS, Nodes, SECOND, paused_runtime};
+use crate::support::{MS, Nodes, SECOND, paused_runtime, signal_without_budget};
 
 /// The number of current leaders, and every term's fencing token so far.
 #[derive(Default)]
@@ -294,6 +294,15 @@ async fn no_term_starts_after_shutdown_signal() {
         .run_with_shutdown(async {}, body)
         .await
         .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_signal_is_noticed_by_a_task_that_has_spent_its_budget() {
+    let nodes = Nodes::new(3);
+    let election = process(&nodes, "one").leader("l");
+    let body = async |_| panic!("elected after the shutdown signal");
+    let signal = signal_without_budget().await;
+    election.run_with_shutdown(signal, body).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
