@@ -3,7 +3,7 @@
 use redlocks_tests::{
     mysql::MySql,
     postgres::{Postgres, PostgresOptions},
-    server::Servers,
+    server::{Server, Servers},
 };
 
 use crate::{Failure, mysql};
@@ -39,6 +39,23 @@ impl Backend {
             .find_map(|line| line.strip_prefix("total_commands_processed:"))
             .ok_or("the server does not report a command count")?;
         Ok(Some(count.trim().parse()?))
+    }
+
+    /// Suspends every server, leaving its connections open but unresponsive.
+    pub(crate) fn suspend(&mut self) {
+        match self {
+            Self::Redis(servers) => servers.iter().for_each(Server::suspend),
+            Self::Postgres { server, .. } => server.suspend(),
+            Self::MySql(server) => server.suspend(),
+        }
+    }
+
+    pub(crate) fn resume(&mut self) {
+        match self {
+            Self::Redis(servers) => servers.iter().for_each(Server::resume),
+            Self::Postgres { server, .. } => server.resume(),
+            Self::MySql(server) => server.resume(),
+        }
     }
 
     pub(crate) fn redis(servers: usize) -> Result<Self, Failure> {

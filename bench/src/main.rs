@@ -18,6 +18,7 @@ mod postgres;
 mod report;
 mod semaphore;
 mod series;
+mod stall;
 mod trace;
 mod uncontended;
 mod uncontended_table;
@@ -84,6 +85,8 @@ enum Benchmark {
     /// Measures an oversubscribed semaphore, both with callers that wait and with callers that use
     /// `try_acquire` to shed load.
     Semaphore(semaphore::Options),
+    /// Measures how quickly throughput recovers after the servers have been suspended for 2 s.
+    Stall(stall::Options),
     /// Runs a lock client on behalf of a parent benchmark process.
     #[command(hide = true)]
     Worker { kind: ClientKind, urls: Vec<String> },
@@ -128,6 +131,7 @@ fn run(
         Benchmark::Postgres => postgres::measure(&settings),
         Benchmark::Mysql => mysql::measure(&settings),
         Benchmark::Semaphore(options) => semaphore::measure(&options, &settings),
+        Benchmark::Stall(options) => stall::measure(&options, &settings),
         Benchmark::Worker { kind, urls } => return worker::serve(kind, &urls, settings.threads),
         Benchmark::Spin => return awake::spin(),
     };
