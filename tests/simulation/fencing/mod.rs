@@ -24,7 +24,7 @@ fn fencing_tokens_increase_and_prevent_lost_updates() {
         faults: FenceCounters::Kept,
         checks: Checks::All,
     };
-    let totals = scenario.run(seed_count(2_000, 5_000));
+    let totals = scenario.run(seed_count(4_000, 5_000));
     if totals.seeds >= 100 {
         // The test is only meaningful if updates are regularly lost without fencing.
         assert!(totals.count("run with lost updates") >= totals.seeds / 5);
