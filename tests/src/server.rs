@@ -21,6 +21,7 @@ mod cluster;
 mod controls;
 mod error;
 mod fake;
+mod monitor;
 mod options;
 pub(crate) mod port;
 mod process;
@@ -36,6 +37,7 @@ pub use self::{
     cluster::Cluster,
     error::ServerError,
     fake::{FakeReply, FakeServer},
+    monitor::Monitor,
     options::Options,
     process::Server,
     proxy::{Count, Direction, Flow, Proxy, Traffic},

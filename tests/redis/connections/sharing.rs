@@ -1,11 +1,7 @@
 //! Verifies against a real Redis server that a node shares the application's multiplexed
 //! connection, but doesn't compete for its pooled connections.
 
-use std::{
-    io::{BufRead, BufReader, Lines, Write},
-    net::TcpStream,
-    time::Duration,
-};
+use std::time::Duration;
 
 use redlocks::{
     Redlock, Renewal,
@@ -19,14 +15,14 @@ use redlocks::{
         },
     },
 };
-use redlocks_tests::server::Server;
+use redlocks_tests::server::{Monitor, Server};
 
 use crate::locks::support::{LONG, NODE_TIMEOUT, wait_for_renewals};
 
 #[tokio::test]
 async fn locks_share_application_connection_manager() {
     let server = Server::start().unwrap();
-    let monitor = Monitor::start(&server);
+    let monitor = Monitor::start(&server).unwrap();
     let client = Client::open(server.url()).unwrap();
     let config = ConnectionManagerConfig::new()
         .set_connection_timeout(None)
@@ -41,13 +37,13 @@ async fn locks_share_application_connection_manager() {
         .unwrap();
     let node = RedisNode::new(manager).unwrap();
     use_lock(node.connect_timeout(LONG).response_timeout(LONG)).await;
-    monitor.assert_connection_is_shared(&server);
+    assert_connection_is_shared(&monitor.finish(&server).unwrap());
 }
 
 #[tokio::test]
 async fn locks_share_application_multiplexed_connection() {
     let server = Server::start().unwrap();
-    let monitor = Monitor::start(&server);
+    let monitor = Monitor::start(&server).unwrap();
     let client = Client::open(server.url()).unwrap();
     let config = without_timeouts();
     let mut connection = client
@@ -61,7 +57,7 @@ async fn locks_share_application_multiplexed_connection() {
         .unwrap();
     let node = RedisNode::new(connection).unwrap();
     use_lock(node.connect_timeout(LONG).response_timeout(LONG)).await;
-    monitor.assert_connection_is_shared(&server);
+    assert_connection_is_shared(&monitor.finish(&server).unwrap());
 }
 
 #[tokio::test]
@@ -117,40 +113,20 @@ fn without_timeouts() -> AsyncConnectionConfig {
         .set_response_timeout(None)
 }
 
-/// A `MONITOR` feed, with one line per command, such as `+1.5 [0 127.0.0.1:4000] "SET" "job" …`.
-struct Monitor(Lines<BufReader<TcpStream>>);
-
-impl Monitor {
-    fn start(server: &Server) -> Self {
-        let mut stream = TcpStream::connect(("127.0.0.1", server.port())).unwrap();
-        stream.set_read_timeout(Some(LONG)).unwrap();
-        stream.write_all(b"MONITOR\r\n").unwrap();
-        let mut lines = BufReader::new(stream).lines();
-        assert_eq!(lines.next().unwrap().unwrap(), "+OK");
-        Self(lines)
-    }
-
-    /// Asserts that all the lock's commands arrived on a single connection that the application
-    /// also used.
-    fn assert_connection_is_shared(self, server: &Server) {
-        server.cmd::<()>(&["ECHO", "the end"]).unwrap();
-        let lines: Vec<String> = self
-            .0
-            .map(Result::unwrap)
-            .take_while(|line| !line.contains("the end"))
-            .collect();
-        let senders = |argument: &str| -> Vec<&str> {
-            let commands = lines
-                .iter()
-                .filter(|line| line.contains(&format!("\"{argument}\"")));
-            let clients = commands.filter_map(|line| line.split(['[', ']']).nth(1));
-            clients.filter(|client| !client.ends_with("lua")).collect()
-        };
-        let lock = senders("job");
-        assert!(lock.len() >= 3, "{lines:#?}");
-        assert!(lock.iter().all(|sender| *sender == lock[0]), "{lines:#?}");
-        assert!(senders(APP_MARKER).contains(&lock[0]), "{lines:#?}");
-    }
+/// Asserts that all the lock's commands arrived on a single connection that the application also
+/// used.
+fn assert_connection_is_shared(lines: &[String]) {
+    let senders = |argument: &str| -> Vec<&str> {
+        let commands = lines
+            .iter()
+            .filter(|line| line.contains(&format!("\"{argument}\"")));
+        let clients = commands.filter_map(|line| line.split(['[', ']']).nth(1));
+        clients.filter(|client| !client.ends_with("lua")).collect()
+    };
+    let lock = senders("job");
+    assert!(lock.len() >= 3, "{lines:#?}");
+    assert!(lock.iter().all(|sender| *sender == lock[0]), "{lines:#?}");
+    assert!(senders(APP_MARKER).contains(&lock[0]), "{lines:#?}");
 }
 
 /// The `PING` argument that identifies the application's connections.
