@@ -1,10 +1,16 @@
 //! Reproduces the incidents in `docs/troubleshooting.md` on real servers, and verifies that the CLI
 //! can diagnose and resolve them without any special setup in the application.
 
-use std::{future::pending, process, time::Duration};
+use std::{collections::BTreeSet, future::pending, process, time::Duration};
 
-use redlocks::{Error, Redlock};
-use redlocks_tests::{backend::BackendKind, on_each_backend, postgres::Postgres, server::Servers};
+use redlock_core::hash_tag;
+use redlocks::{Error, Redlock, admin::Part};
+use redlocks_tests::{
+    backend::BackendKind,
+    on_each_backend,
+    postgres::Postgres,
+    server::{Monitor, Server, Servers},
+};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::support::{CommandOutput, TEST_TIMEOUT, redlock};
@@ -115,6 +121,49 @@ async fn reset_frees_stuck_semaphore_or_writer(kind: BackendKind) {
     let semaphore = other.semaphore("render", 2).timeout(Duration::ZERO);
     assert_eq!(semaphore.acquire_many(2).await.unwrap().len(), 2);
     assert!(other.rw_lock("stock").try_write().await.unwrap().is_some());
+}
+
+/// A sharding proxy routes a script by its first key, so any key with a different hash tag would be
+/// read from the wrong server.
+#[tokio::test]
+async fn multi_key_requests_for_a_recipe_share_one_hash_tag() {
+    let server = Server::start().unwrap();
+    let urls = [server.url()];
+    let monitor = Monitor::start(&server).unwrap();
+    let client = open_client(&urls);
+    let semaphore = client.semaphore("render", 3);
+    let _permits = semaphore.acquire_many(3).await.unwrap();
+    assert!(semaphore.try_acquire().await.unwrap().is_none());
+    let _writer = client.rw_lock("stock").write().await.unwrap();
+    assert!(client.rw_lock("stock").try_read().await.unwrap().is_none());
+    for (name, state) in [("render", "3 permits held"), ("stock", "writer")] {
+        wait_for_output(&urls, &["status", name], state).await;
+        wait_for_output(&urls, &["reset", name], "removed every holder's lock").await;
+    }
+
+    let commands = monitor.finish(&server).unwrap();
+    let requests = commands.iter().map(|command| script_keys(command));
+    let requests: Vec<_> = requests.filter(|keys| keys.len() > 1).collect();
+    let bulk_reads = requests
+        .iter()
+        .filter(|keys| keys.len() > Part::MAX_PERMITS);
+    assert!(bulk_reads.count() >= 4, "expected one for each command");
+    for keys in requests {
+        let tags: BTreeSet<_> = keys
+            .iter()
+            .map(|key| hash_tag(key).unwrap_or(key))
+            .collect();
+        assert_eq!(tags.len(), 1, "a request mixes hash tags: {tags:?}");
+    }
+}
+
+/// Returns the keys in a line from a [`Monitor`], or nothing if the command isn't a script.
+fn script_keys(command: &str) -> Vec<&str> {
+    let words: Vec<_> = command.split('"').skip(1).step_by(2).collect();
+    match &words[..] {
+        ["EVALSHA", _, count, args @ ..] => args[..count.parse().unwrap()].to_vec(),
+        _ => Vec::new(),
+    }
 }
 
 on_each_backend!(reset_allows_rerun_only_with_last_run_flag);
