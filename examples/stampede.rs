@@ -11,6 +11,7 @@ use redlocks::{
     Redlock,
     testkit::{MemoryCache, MemoryNode},
 };
+use tokio::time::{sleep, timeout};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -20,7 +21,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let callers = (0..50).map(|_| {
         redlock
             .get_or_compute(&cache, "rates:eur", Duration::from_secs(60))
-            .run(fetch_rate)
+            .run(async || timeout(Duration::from_secs(10), fetch_rate()).await?)
     });
     let rates = try_join_all(callers).await?;
     println!("{} callers got the rate {}", rates.len(), rates[0]);
@@ -29,6 +30,6 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 async fn fetch_rate() -> io::Result<String> {
     println!("asking the bank");
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    sleep(Duration::from_millis(500)).await;
     Ok("1.08".to_owned())
 }

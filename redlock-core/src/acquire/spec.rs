@@ -18,7 +18,19 @@ pub(crate) struct LockSpec {
     pub(crate) owner: Option<Owner>,
     /// How long the holder may keep the lock before a long wait triggers a warning.
     pub(crate) expected_hold: Duration,
+    pub(crate) task_order: TaskOrder,
     pub(crate) trace: AcquireTrace,
+}
+
+/// The order in which the tasks in this process that are waiting for a lock get their turns.
+///
+/// A task queue keeps the order of the task that created it, so all callers of a lock must agree.
+#[derive(Clone, Copy)]
+pub(crate) enum TaskOrder {
+    /// The task that has waited longest goes next.
+    Fifo,
+    /// The newest and the oldest task take turns.
+    Alternating,
 }
 
 impl LockSpec {

@@ -1,6 +1,7 @@
 //! Tests the recipes on in-memory nodes with Tokio's clock paused.
 
 mod caching;
+mod caching_deadlines;
 mod caching_outages;
 mod job_shutdown;
 mod leader;

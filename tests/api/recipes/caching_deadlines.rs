@@ -1,0 +1,132 @@
+//! Verifies that a cached value recovers from a brief fault while callers keep arriving and being
+//! cancelled at their deadlines. Runs on in-memory nodes with an in-memory cache.
+
+use std::{
+    ops::Range,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use redlock_testkit::{MemoryCache, SimRandom};
+use redlocks::Redlock;
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep, timeout},
+};
+
+use super::caching::{RESOURCE, Setup};
+use crate::support::{MS, Nodes, SECOND};
+
+#[tokio::test(start_paused = true)]
+async fn callers_with_equal_deadlines_recover_after_slow_computation() {
+    for (processes, seed) in cases() {
+        let service = Service::new(processes, seed);
+        service.call(DEADLINE, DEADLINE + SECOND);
+        sleep(10 * MS).await;
+        let served_at = service.run_until_served(SECOND).await;
+        service.assert_served(served_at, DEADLINE..DEADLINE + 3 * SECOND);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_with_equal_deadlines_recover_after_crashed_holder() {
+    for (processes, seed) in cases() {
+        let service = Service::new(processes, seed);
+        let ttl = 8 * SECOND;
+        service.nodes.occupy([0, 1, 2], RESOURCE, ttl).await;
+        let served_at = service.run_until_served(SECOND).await;
+        service.assert_served(served_at, ttl..ttl + DEADLINE);
+    }
+}
+
+/// The patient caller is never the newest waiter for long, and no other caller has enough time.
+#[tokio::test(start_paused = true)]
+async fn patient_caller_finishes_computation_that_outlasts_other_deadlines() {
+    for (processes, seed) in cases() {
+        let service = Service::new(processes, seed);
+        let computation = DEADLINE + SECOND;
+        let (served_at, patient) = tokio::join!(service.run_until_served(computation), async {
+            sleep(SECOND).await;
+            service.call(GIVE_UP_AFTER, computation).await.unwrap()
+        });
+        assert!(patient, "{}: the patient caller failed", service.case);
+        service.assert_served(served_at, computation..GIVE_UP_AFTER);
+    }
+}
+
+/// Returns each combination of a process count and a seed.
+fn cases() -> impl Iterator<Item = (usize, u64)> {
+    [1, 4]
+        .into_iter()
+        .flat_map(|processes| (0..3).map(move |seed| (processes, seed)))
+}
+
+/// Processes with default settings whose handlers all need the same cached value.
+struct Service {
+    case: String,
+    nodes: Nodes,
+    cache: MemoryCache,
+    processes: Vec<Redlock>,
+    random: SimRandom,
+    started: Instant,
+    first_served: Arc<OnceLock<Instant>>,
+}
+
+impl Service {
+    fn new(processes: usize, seed: u64) -> Self {
+        let Setup { nodes, cache, .. } = Setup::new();
+        let build = |_| nodes.builder().build().unwrap();
+        Self {
+            case: format!("{processes} processes, seed {seed}"),
+            processes: (0..processes).map(build).collect(),
+            nodes,
+            cache,
+            random: SimRandom::new(seed),
+            started: Instant::now(),
+            first_served: Arc::default(),
+        }
+    }
+
+    /// Spawns a handler in a random process. It returns `true` if it got the value in time.
+    fn call(&self, deadline: Duration, computation: Duration) -> JoinHandle<bool> {
+        let process = self.random.below(self.processes.len() as u64);
+        let redlock = self.processes[process as usize].clone();
+        let cache = self.cache.clone();
+        let first_served = Arc::clone(&self.first_served);
+        tokio::spawn(async move {
+            let request = redlock.get_or_compute(&cache, "k", GIVE_UP_AFTER);
+            let value = request.timeout(GIVE_UP_AFTER).run(async move || {
+                sleep(computation).await;
+                Ok::<_, &str>(String::new())
+            });
+            let is_served = matches!(timeout(deadline, value).await, Ok(Ok(_)));
+            if is_served {
+                first_served.get_or_init(Instant::now);
+            }
+            is_served
+        })
+    }
+
+    /// Sends about 40 calls per second, and returns how long it took until any call was served.
+    async fn run_until_served(&self, computation: Duration) -> Option<Duration> {
+        while self.first_served.get().is_none() && self.started.elapsed() < GIVE_UP_AFTER {
+            self.call(DEADLINE, computation);
+            sleep(self.random.between(MS, 50 * MS)).await;
+        }
+        Some(self.first_served.get()?.duration_since(self.started))
+    }
+
+    #[track_caller]
+    fn assert_served(&self, served_at: Option<Duration>, expected: Range<Duration>) {
+        assert!(
+            served_at.is_some_and(|at| expected.contains(&at)),
+            "{}: first call served at {served_at:?}, expected {expected:?}",
+            self.case
+        );
+    }
+}
+
+/// How long an ordinary handler may run before it is cancelled.
+const DEADLINE: Duration = Duration::from_secs(5);
+
+const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
