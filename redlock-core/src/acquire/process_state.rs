@@ -110,6 +110,9 @@ impl ProcessState {
     /// Signals that the task with the local lock has had its chance at the distributed lock. Tries
     /// that queued up during the previous release stop waiting, since the task may now keep the
     /// local lock indefinitely.
+    ///
+    /// Whoever owns a local lock must either end its turn or pass the lock on. Otherwise, those
+    /// tries would wait for a full node timeout.
     pub(super) fn end_turn(&self) {
         let signal = mem::take(&mut *locked(&self.turn_ended));
         // This invokes wakers, so the mutex must already be unlocked.
