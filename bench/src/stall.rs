@@ -27,6 +27,12 @@ pub(crate) struct Options {
     /// The number of calls per second. The default depends on the backend and the workload.
     #[arg(long, value_parser = value_parser!(u32).range(1..=100_000))]
     rate: Option<u32>,
+    /// The number of clients. Defaults to 32 for `single`, and to 4 for the other workloads.
+    #[arg(long, value_parser = value_parser!(u32).range(1..=1_000))]
+    clients: Option<u32>,
+    /// The number of concurrent calls that `limited` allows, in total across all clients.
+    #[arg(long, default_value = "128", value_parser = value_parser!(u32).range(1..=100_000))]
+    limit: u32,
     /// The number of runs for each backend and workload.
     #[arg(long, default_value = "3", value_parser = value_parser!(u32).range(1..))]
     rounds: u32,
@@ -48,6 +54,8 @@ pub(crate) fn measure(options: &Options, settings: &Settings) -> Result<Report, 
             let load = Load {
                 workload,
                 rate: options.rate.unwrap_or(deployment.rate(workload)),
+                clients: options.clients.unwrap_or(workload.default_clients()),
+                limit: options.limit,
                 seconds,
             };
             // Each run gets fresh servers, so that a backlog can't affect the next one.
@@ -72,9 +80,11 @@ fn row(deployment: Deployment, load: Load, runs: &[Timeline]) -> [String; COLUMN
     };
     [
         deployment.name().to_owned(),
-        load.workload.name().to_owned(),
+        load.name(),
+        load.clients.to_string(),
         load.rate.to_string(),
         each_run(&|run| run.before.to_string()),
+        each_run(&|run| format!("{:.0}", run.waits_before.quantile(0.99))),
         each_run(&|run| final_rate(&run.after).to_string()),
         each_run(&|run| match recovery_time(&run.after, load.rate) {
             Some(seconds) => seconds.to_string(),
@@ -140,11 +150,13 @@ impl Deployment {
     }
 }
 
-const COLUMNS: [&str; 7] = [
+const COLUMNS: [&str; 9] = [
     "Backend",
     "Workload",
+    "Clients",
     "Calls/s",
     "Grants/s before",
+    "p99 before (ms)",
     "Grants/s at the end",
     "Time to recover (s)",
     "Failures",

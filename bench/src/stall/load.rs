@@ -4,7 +4,7 @@ use std::{
     collections::BTreeSet,
     num::NonZeroUsize,
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
     thread,
@@ -13,7 +13,7 @@ use std::{
 
 use clap::ValueEnum;
 use futures::future::join_all;
-use redlocks::{Guard, Redlock};
+use redlocks::{Guard, Lock, Redlock};
 use tokio::{
     runtime::Handle,
     sync::Semaphore,
@@ -21,48 +21,34 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{Failure, backend::Backend, worker::runtime};
+use crate::{Failure, backend::Backend, series::Series, worker::runtime};
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum Workload {
-    /// Four clients lock two accounts per call with `lock_all`.
+    /// Locks two accounts per call with `lock_all`.
     LockAll,
-    /// Four clients lock two accounts per call, one after the other in sorted order.
+    /// Locks two accounts per call, one after the other in sorted order.
     Sorted,
-    /// Like `lock-all`, but a Tokio semaphore limits each client to 32 concurrent calls.
+    /// Like `lock-all`, but a Tokio semaphore in each client limits its concurrent calls.
     Limited,
-    /// Thirty-two clients lock one account per call.
+    /// Tries to lock two accounts per call, and sleeps for a random time after each refusal.
+    RetryLoop,
+    /// Locks one account per call.
     Single,
 }
 
 impl Workload {
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::LockAll => "`lock_all`",
-            Self::Sorted => "Two locks in sorted order",
-            Self::Limited => "`lock_all`, 32 calls at a time",
-            Self::Single => "One lock, 32 clients",
-        }
-    }
-
-    const fn clients(self) -> usize {
+    pub(super) const fn default_clients(self) -> u32 {
         match self {
             Self::Single => 32,
-            Self::LockAll | Self::Sorted | Self::Limited => 4,
+            Self::LockAll | Self::Sorted | Self::Limited | Self::RetryLoop => 4,
         }
     }
 
     const fn accounts_per_call(self) -> usize {
         match self {
             Self::Single => 1,
-            Self::LockAll | Self::Sorted | Self::Limited => 2,
-        }
-    }
-
-    const fn max_concurrent_calls(self) -> usize {
-        match self {
-            Self::Limited => 32,
-            Self::LockAll | Self::Sorted | Self::Single => Semaphore::MAX_PERMITS,
+            Self::LockAll | Self::Sorted | Self::Limited | Self::RetryLoop => 2,
         }
     }
 }
@@ -73,6 +59,9 @@ pub(super) struct Load {
     pub(super) workload: Workload,
     /// Calls per second, across all clients.
     pub(super) rate: u32,
+    pub(super) clients: u32,
+    /// The number of concurrent calls in [`Workload::Limited`], across all clients.
+    pub(super) limit: u32,
     /// How long the load continues after the stall.
     pub(super) seconds: u32,
 }
@@ -81,6 +70,8 @@ pub(super) struct Load {
 pub(super) struct Timeline {
     /// The number of grants in the last second before the stall.
     pub(super) before: u32,
+    /// The acquisition latencies of the calls that were granted in that second, in milliseconds.
+    pub(super) waits_before: Series,
     /// The number of grants in each second after the stall.
     pub(super) after: Vec<u32>,
     /// The number of calls that timed out or returned another error.
@@ -88,9 +79,27 @@ pub(super) struct Timeline {
 }
 
 impl Load {
+    pub(super) fn name(self) -> String {
+        match self.workload {
+            Workload::LockAll => "`lock_all`".to_owned(),
+            Workload::Sorted => "Two locks in sorted order".to_owned(),
+            Workload::Limited => format!("`lock_all`, {} per client", self.calls_per_client()),
+            Workload::RetryLoop => "Retry loop".to_owned(),
+            Workload::Single => "One lock".to_owned(),
+        }
+    }
+
+    /// Returns how many calls each client may run concurrently.
+    fn calls_per_client(self) -> usize {
+        match self.workload {
+            Workload::Limited => self.limit.div_ceil(self.clients) as usize,
+            _ => Semaphore::MAX_PERMITS,
+        }
+    }
+
     pub(super) fn run(self, backend: Backend, threads: NonZeroUsize) -> Result<Timeline, Failure> {
         runtime(threads)?.block_on(async {
-            let service = Service::connect(&backend.urls(), self.workload).await?;
+            let service = Service::connect(&backend.urls(), self).await?;
             // Calls arrive from another thread, so that a busy runtime can't slow them down.
             spawn_blocking(move || self.send_calls(&Arc::new(service), backend)).await?
         })
@@ -112,7 +121,10 @@ impl Load {
         };
 
         send_for(WARM_UP_SECONDS);
+        service.waits().clear();
         let before = send_for(1)[0];
+        let millis = |wait: Duration| wait.as_secs_f64() * 1e3;
+        let waits_before = service.waits().drain(..).map(millis).collect();
         backend.suspend();
         send_for(STALL_SECONDS);
         backend.resume();
@@ -123,6 +135,7 @@ impl Load {
         }
         Ok(Timeline {
             before,
+            waits_before,
             after,
             failures: service.failures.load(Relaxed),
         })
@@ -136,25 +149,32 @@ struct Service {
     is_held: [AtomicBool; ACCOUNTS],
     had_two_holders: AtomicBool,
     grants: AtomicU32,
+    /// The acquisition latency of each granted call.
+    waits: Mutex<Vec<Duration>>,
     failures: AtomicU32,
 }
 
 impl Service {
-    async fn connect(urls: &[String], workload: Workload) -> Result<Self, Failure> {
+    async fn connect(urls: &[String], load: Load) -> Result<Self, Failure> {
         let mut clients = Vec::new();
-        for _ in 0..workload.clients() {
+        for _ in 0..load.clients {
             let redlock = redlocks::open(urls)?;
             redlock.check().await?;
-            clients.push((redlock, Semaphore::new(workload.max_concurrent_calls())));
+            clients.push((redlock, Semaphore::new(load.calls_per_client())));
         }
         Ok(Self {
-            workload,
+            workload: load.workload,
             clients,
             is_held: [const { AtomicBool::new(false) }; ACCOUNTS],
             had_two_holders: AtomicBool::new(false),
             grants: AtomicU32::new(0),
+            waits: Mutex::default(),
             failures: AtomicU32::new(0),
         })
+    }
+
+    fn waits(&self) -> MutexGuard<'_, Vec<Duration>> {
+        self.waits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn handle_call(self: Arc<Self>) {
@@ -168,9 +188,11 @@ impl Service {
         let accounts: BTreeSet<_> = (0..self.workload.accounts_per_call())
             .map(|_| rand::random_range(0..ACCOUNTS))
             .collect();
+        let started = Instant::now();
         let _permit = timeout(TIMEOUT, limit.acquire()).await??;
         let guards = self.lock(redlock, &accounts).await?;
         self.grants.fetch_add(1, Relaxed);
+        self.waits().push(started.elapsed());
         for &account in &accounts {
             let was_held = self.is_held[account].swap(true, Relaxed);
             self.had_two_holders.fetch_or(was_held, Relaxed);
@@ -187,11 +209,15 @@ impl Service {
         &self,
         redlock: &Redlock,
         accounts: &BTreeSet<usize>,
-    ) -> Result<Vec<Guard>, redlocks::Error> {
+    ) -> Result<Vec<Guard>, Failure> {
         let names = accounts.iter().map(|account| format!("account:{account}"));
         let locks = match self.workload {
             Workload::LockAll | Workload::Limited => vec![redlock.lock_all(names)],
             Workload::Sorted | Workload::Single => names.map(|name| redlock.lock(name)).collect(),
+            Workload::RetryLoop => {
+                let guard = timeout(TIMEOUT, retry_loop(redlock.lock_all(names))).await??;
+                return Ok(vec![guard]);
+            }
         };
         let mut guards = Vec::new();
         for lock in locks {
@@ -201,9 +227,22 @@ impl Service {
     }
 }
 
+/// Waits as most other Redlock libraries do, without a queue or notifications.
+async fn retry_loop(lock: Lock) -> Result<Guard, redlocks::Error> {
+    loop {
+        match lock.try_acquire().await {
+            Ok(Some(guard)) => return Ok(guard),
+            Err(error) if !error.is_transient() => return Err(error),
+            Ok(None) | Err(_) => sleep(MAX_RETRY_DELAY.mul_f64(rand::random())).await,
+        }
+    }
+}
+
 pub(super) const ACCOUNTS: usize = 100;
 /// The mean hold time.
 pub(super) const HOLD: Duration = Duration::from_millis(5);
 pub(super) const STALL_SECONDS: u32 = 2;
 const WARM_UP_SECONDS: u32 = 1;
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// The default of `rslock`.
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
