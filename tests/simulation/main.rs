@@ -18,6 +18,7 @@
 //! | `holding` | renewal, expiry and lock loss |
 //! | `waiting` | notifications, the queue and fairness |
 //! | `multi_lock` | locking multiple resources together |
+//! | `parked_waiters` | crowds of multi-resource waiters |
 //! | `permits` | semaphores and reader-writer locks |
 //! | `jobs` | periods and windows of scheduled jobs |
 //! | `fencing` | fencing tokens without timing assumptions |
@@ -38,6 +39,7 @@ mod jobs;
 mod multi_lock;
 mod operations;
 mod overload;
+mod parked_waiters;
 mod permits;
 mod quarantine;
 mod rollouts;

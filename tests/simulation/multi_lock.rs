@@ -243,7 +243,7 @@ impl Task {
     }
 }
 
-fn network(random: &SimRandom, ttl: Duration) -> Network {
+pub(crate) fn network(random: &SimRandom, ttl: Duration) -> Network {
     Network {
         min_latency: MS / 10,
         max_latency: random.between(MS / 5, ttl / 50),
@@ -259,7 +259,7 @@ fn network(random: &SimRandom, ttl: Duration) -> Network {
 }
 
 /// Schedules node and client faults, and heals the cluster at `end`.
-fn schedule_faults(
+pub(crate) fn schedule_faults(
     sim: &SimRuntime,
     cluster: &SimCluster,
     clients: &[SimClient],

@@ -8,7 +8,7 @@ use std::{
 
 use futures::{channel::oneshot, future::BoxFuture};
 
-use super::spec::LockSpec;
+use super::{backlog::BacklogEntry, spec::LockSpec};
 use crate::{
     fanout::{Nodes, StoredTicket},
     held::Guard,
@@ -25,9 +25,13 @@ pub(super) struct ProcessState {
     turn_ended: Mutex<DropSignal>,
     /// This process's ticket in the queue on the nodes.
     pub(super) ticket: Mutex<Option<Arc<StoredTicket>>>,
+    /// This lock's place in the client's backlog. `None` for a single resource, and until an attempt
+    /// has been refused.
+    pub(super) backlog_entry: Mutex<Option<BacklogEntry>>,
     pub(super) polls: Mutex<PollSchedule>,
     /// Whether the wait is currently sleeping through a retry delay. If so, the next task starts
-    /// over with the shortest delay and a full retry budget, although it still inherits the ticket.
+    /// over with the shortest delay and a full retry budget, although it still inherits the ticket
+    /// and the place in the backlog.
     pub(super) is_polling: AtomicBool,
 }
 
@@ -132,13 +136,16 @@ impl ProcessState {
         }
     }
 
-    /// Removes this process's ticket, if any, from the nodes.
+    /// Gives up this process's ticket and its place in the backlog, if it has them.
     pub(super) fn leave(&self) {
         *locked(&self.polls) = PollSchedule::default();
         let ticket = locked(&self.ticket).take();
         if let Some(ticket) = ticket {
             ticket.leave();
         }
+        let entry = locked(&self.backlog_entry).take();
+        // This invokes wakers, so the mutex must already be unlocked.
+        drop(entry);
     }
 }
 

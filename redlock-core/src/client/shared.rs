@@ -1,7 +1,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    acquire::TaskQueues,
+    acquire::{Backlog, TaskQueues},
     fanout::{Nodes, Priority, inspect},
     held::{HeldLocks, LockSettings, Settings, ValidSettings},
     node::Capability,
@@ -15,6 +15,7 @@ pub(crate) struct Client {
     pub(crate) nodes: Arc<Nodes>,
     pub(super) locks: Arc<HeldLocks>,
     pub(crate) queues: Arc<TaskQueues>,
+    pub(super) backlog: Arc<Backlog>,
     pub(crate) recipes: SharedState,
     /// The default settings, validated up front because most locks use them unchanged.
     pub(super) defaults: ValidSettings,

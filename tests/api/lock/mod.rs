@@ -25,6 +25,7 @@ mod local_lock;
 mod multi_lock;
 mod naming;
 mod notifications;
+mod parked_waiters;
 mod races;
 mod renewal;
 mod resets;

@@ -21,6 +21,9 @@ pub(crate) trait Interceptor: Send + Sync + 'static {
     /// Called before a key is read.
     fn before_read(&self) {}
 
+    /// Called before a resource is subscribed to.
+    fn before_subscribe(&self, _resource: &Resource) {}
+
     fn info(&self, link: &SimLink) -> NodeInfo {
         link.info()
     }
@@ -93,6 +96,7 @@ impl<I: Interceptor> LockNode for Intercepted<I> {
         &self,
         request: &SubscribeRequest,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
+        self.interceptor.before_subscribe(&request.resource);
         self.link.subscribe(request).await
     }
 
