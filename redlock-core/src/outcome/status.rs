@@ -67,8 +67,9 @@ impl Status {
     /// Returns the number of processes in the wait queue, including any process the lock is
     /// currently reserved for.
     ///
-    /// Tasks that share a `Redlock` count as one process. A crashed process is counted until it
-    /// misses its turn.
+    /// Tasks that share a `Redlock` count as one process if they need the same set of resources. A
+    /// crashed process is counted until it misses its turn, and a
+    /// [parked](crate::Redlock::lock_all#contention) waiter isn't counted until it joins the queue.
     pub const fn waiting(&self) -> usize {
         self.waiting
     }
