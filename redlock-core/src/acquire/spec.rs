@@ -22,15 +22,16 @@ pub(crate) struct LockSpec {
     pub(crate) trace: AcquireTrace,
 }
 
-/// The order in which the tasks in this process that are waiting for a lock get their turns.
-///
-/// A task queue keeps the order of the task that created it, so all callers of a lock must agree.
+/// The order in which the tasks in this process that are waiting for a lock get it.
 #[derive(Clone, Copy)]
 pub(crate) enum TaskOrder {
     /// The task that has waited longest goes next.
     Fifo,
-    /// The newest and the oldest task take turns.
-    Alternating,
+    /// The oldest task competes for the lock as usual, but sometimes yields it to the newest.
+    ///
+    /// The newest is only chosen once the lock has been granted. A task chosen any earlier would
+    /// grow old while this process waits for the other processes.
+    SometimesNewest,
 }
 
 impl LockSpec {

@@ -2,13 +2,16 @@
 //! cancelled at their deadlines. Runs on in-memory nodes with an in-memory cache.
 
 use std::{
+    cell::RefCell,
     ops::Range,
+    pin::pin,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
+use futures::future::join_all;
 use redlock_testkit::{MemoryCache, SimRandom};
-use redlocks::Redlock;
+use redlocks::{Redlock, cache::ComputeError};
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep, timeout},
@@ -39,7 +42,96 @@ async fn callers_with_equal_deadlines_recover_after_crashed_holder() {
     }
 }
 
-/// The patient caller is never the newest waiter for long, and no other caller has enough time.
+/// Each process's callers reach their deadlines shortly after those of the process ahead of it.
+#[tokio::test(start_paused = true)]
+async fn processes_that_start_at_different_times_recover() {
+    for seed in 0..3 {
+        let mut service = Service::new(4, seed);
+        service.start_interval = DEADLINE / 4;
+        service.call(DEADLINE, DEADLINE + SECOND);
+        sleep(10 * MS).await;
+        let served_at = service.run_until_served(3 * SECOND).await;
+        service.assert_served(served_at, DEADLINE..4 * DEADLINE);
+    }
+}
+
+/// Every computation fails, so each caller eventually computes, in an order that isn't FIFO.
+#[tokio::test(start_paused = true)]
+async fn caller_that_yields_keeps_its_place() {
+    let setup = Setup::new();
+    let order = &RefCell::new(Vec::new());
+    let calls = (0..30).map(|caller| {
+        setup.request().run(async move || {
+            order.borrow_mut().push(caller);
+            sleep(10 * MS).await;
+            Err::<String, _>("no")
+        })
+    });
+    for result in join_all(calls).await {
+        assert!(matches!(result, Err(ComputeError::Compute("no"))));
+    }
+    let order = order.take();
+    assert!(!order.is_sorted(), "no caller yielded");
+    for (turn, caller) in order.iter().enumerate() {
+        let waiting = &order[turn..];
+        let ends = [waiting.iter().min(), waiting.iter().max()];
+        assert!(ends.contains(&Some(caller)), "turn {turn} of {order:?}");
+    }
+    let attempts = setup.nodes.memory(0).calls().acquire;
+    assert_eq!(attempts, 30, "yielding must not cost an attempt");
+    setup.assert_clean().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn newest_caller_keeps_its_own_settings() {
+    let setup = &Setup::new();
+    let calls = (0..30).map(|caller| {
+        let owner = format!("caller{caller}");
+        let request = setup.request().configure_lock(|lock| lock.owner(&owner));
+        request.run(async move || {
+            sleep(10 * MS).await;
+            let tokens = setup.nodes.tokens(RESOURCE).into_iter().flatten();
+            let own = tokens.filter(|token| token.owner() == Some(&owner));
+            Err::<String, _>(own.count())
+        })
+    });
+    for result in join_all(calls).await {
+        assert!(
+            matches!(result, Err(ComputeError::Compute(2..))),
+            "{result:?}"
+        );
+    }
+    setup.assert_clean().await;
+}
+
+/// The newest caller is never polled again, so it must not keep a lock that is yielded to it.
+#[tokio::test(start_paused = true)]
+async fn unpolled_newest_caller_is_skipped() {
+    let setup = Setup::new();
+    let fail = async || {
+        sleep(10 * MS).await;
+        Err::<String, _>("no")
+    };
+    let mut older = pin!(join_all((0..30).map(|_| setup.request().run(fail))));
+    assert!(timeout(MS, &mut older).await.is_err());
+    let mut newest = Box::pin(setup.request().run(fail));
+    assert!(timeout(MS, &mut newest).await.is_err());
+
+    let started = Instant::now();
+    for result in older.await {
+        assert!(matches!(result, Err(ComputeError::Compute("no"))));
+    }
+    // The computations take 300 ms, and skipping a task takes up to half of the TTL.
+    assert!(
+        (500 * MS..SECOND).contains(&started.elapsed()),
+        "{:?}",
+        started.elapsed()
+    );
+    drop(newest);
+    setup.assert_clean().await;
+}
+
+/// Newer callers keep arriving, and only the patient one has enough time.
 #[tokio::test(start_paused = true)]
 async fn patient_caller_finishes_computation_that_outlasts_other_deadlines() {
     for (processes, seed) in cases() {
@@ -67,6 +159,8 @@ struct Service {
     nodes: Nodes,
     cache: MemoryCache,
     processes: Vec<Redlock>,
+    /// How long after the previous process each one receives its first call.
+    start_interval: Duration,
     random: SimRandom,
     started: Instant,
     first_served: Arc<OnceLock<Instant>>,
@@ -81,6 +175,7 @@ impl Service {
             processes: (0..processes).map(build).collect(),
             nodes,
             cache,
+            start_interval: MS,
             random: SimRandom::new(seed),
             started: Instant::now(),
             first_served: Arc::default(),
@@ -89,7 +184,9 @@ impl Service {
 
     /// Spawns a handler in a random process. It returns `true` if it got the value in time.
     fn call(&self, deadline: Duration, computation: Duration) -> JoinHandle<bool> {
-        let process = self.random.below(self.processes.len() as u64);
+        let intervals = self.started.elapsed().div_duration_f64(self.start_interval);
+        let running = self.processes.len().min(1 + intervals as usize);
+        let process = self.random.below(running as u64);
         let redlock = self.processes[process as usize].clone();
         let cache = self.cache.clone();
         let first_served = Arc::clone(&self.first_served);
