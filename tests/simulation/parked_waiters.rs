@@ -58,7 +58,7 @@ fn run(recorder: &Recorder, persistence: Persistence) {
     let ttl = random.between(100 * MS, 300 * MS);
     let cluster = SimCluster::new(sim, [1, 3, 3, 5][index(random, 4)]);
     cluster.network(network(random, ttl));
-    let clients: Vec<_> = (0..1 + index(random, 3)).map(|_| sim.client()).collect();
+    let clients: Vec<_> = (0..1 + index(random, 2)).map(|_| sim.client()).collect();
     let end = sim.now().saturating_add(ttl * 15);
     schedule_faults(sim, &cluster, &clients, (ttl, end), persistence);
 
@@ -66,7 +66,7 @@ fn run(recorder: &Recorder, persistence: Persistence) {
     for client in &clients {
         let calls = Calls::new(recorder);
         let redlock = redlock(&cluster, client, &calls, ttl);
-        for _ in 0..24 + index(random, 24) {
+        for _ in 0..60 + index(random, 30) {
             tasks.push(Arc::new(Task {
                 client: client.clone(),
                 redlock: redlock.clone(),
@@ -187,7 +187,7 @@ impl Task {
     fn random_lock(&self) -> (Lock, Resource) {
         let random = self.random();
         let marker = Resource::new(format!("{MARKER}{}", random.next_u64())).unwrap();
-        let mut names: Vec<_> = (0..3).map(|_| random.below(8).to_string()).collect();
+        let mut names: Vec<_> = (0..3).map(|_| random.below(50).to_string()).collect();
         if random.chance(0.5) {
             names.push(marker.to_string());
         }

@@ -25,8 +25,8 @@ pub(super) struct ProcessState {
     turn_ended: Mutex<DropSignal>,
     /// This process's ticket in the queue on the nodes.
     pub(super) ticket: Mutex<Option<Arc<StoredTicket>>>,
-    /// This lock's place in the client's backlog. `None` for a single resource, and until an attempt
-    /// has been refused.
+    /// This lock's place in the client's backlog. `None` for a single resource, and until an
+    /// attempt has been refused.
     pub(super) backlog_entry: Mutex<Option<BacklogEntry>>,
     pub(super) polls: Mutex<PollSchedule>,
     /// Whether the wait is currently sleeping through a retry delay. If so, the next task starts

@@ -3,7 +3,7 @@
 //!
 //! Unless noted, the retry delay is an hour, so that no timer can hide a missed wakeup.
 
-use std::{sync::Arc, time::Duration};
+use std::{cell::Cell, sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::join_all};
 use redlock_testkit::Fault;
@@ -20,7 +20,7 @@ use crate::support::{MS, Nodes, SECOND};
 async fn parked_waiter_takes_no_ticket_and_does_not_subscribe() {
     let setup = Setup::with_oldest().await;
     let _waiter = setup.park("parked").await;
-    assert_eq!(setup.redlock.inspect("x").await.unwrap().waiting(), OLDEST);
+    assert_eq!(setup.redlock.inspect("x0").await.unwrap().waiting(), 1);
     assert_eq!(setup.log.count("waiting"), OLDEST + 1);
 }
 
@@ -40,7 +40,7 @@ async fn parked_waiter_joins_queue_when_older_waiter_is_cancelled() {
     let _waiter = setup.park("parked").await;
     cancel(setup.oldest.remove(3)).await;
     assert!(setup.is_subscribed("parked"));
-    assert_eq!(setup.redlock.inspect("x").await.unwrap().waiting(), OLDEST);
+    assert_eq!(setup.redlock.inspect("x0").await.unwrap().waiting(), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,11 +101,12 @@ async fn next_task_makes_its_own_last_attempt() {
 #[tokio::test(start_paused = true)]
 async fn next_task_inherits_place_in_backlog() {
     let mut setup = Setup::with_oldest().await;
-    let first = setup.park("older").await;
-    let _second = setup.park("older").await;
+    let older = setup.lock("older");
+    let first = start_waiting(older.clone()).await;
+    let _second = start_waiting(older).await;
     let _newer = setup.park("newer").await;
     cancel(first).await;
-    cancel(setup.oldest.remove(0)).await;
+    cancel(setup.oldest.remove(3)).await;
     assert!(setup.is_subscribed("older") && !setup.is_subscribed("newer"));
 }
 
@@ -115,13 +116,13 @@ async fn cancelled_parked_waiter_leaves_nothing_behind() {
     let cancelled = setup.park("cancelled").await;
     let next = setup.park("next").await;
     cancel(cancelled).await;
-    cancel(setup.oldest.remove(0)).await;
+    cancel(setup.oldest.remove(3)).await;
     assert!(setup.is_subscribed("next"), "the place wasn't given up");
 
     join_all(setup.oldest.drain(..).chain([next]).map(cancel)).await;
     setup.holder.take().unwrap().release().await;
     setup.nodes.assert_clean(&setup.redlock).await;
-    for name in ["x", "y", "cancelled"] {
+    for name in ["x0", "y0", "cancelled"] {
         assert_eq!(setup.redlock.inspect(name).await.unwrap().waiting(), 0);
         assert!(!setup.is_subscribed(name));
     }
@@ -183,18 +184,35 @@ async fn single_resource_waiters_and_writers_are_not_part_of_backlog() {
         tokio::spawn(async move { rw_lock.write().await });
     }
     sleep(10 * MS).await;
-    let _first = start_waiting(setup.lock("first")).await;
-    let _second = start_waiting(setup.lock("second")).await;
+    let _first = start_waiting(setup.redlock.lock_all(["x0", "y0"])).await;
+    let _second = start_waiting(setup.redlock.lock_all(["x0", "y0", "second"])).await;
     assert!(setup.is_subscribed("second"));
 }
 
-/// A client whose waiters are blocked by another client that holds `x` and `y`.
+#[tokio::test(start_paused = true)]
+async fn batch_behind_one_held_resource_does_not_delay_other_calls() {
+    let setup = Setup::new().await;
+    let batch = (0..200).map(|index| {
+        let accounts = [index, index + 1].map(|account| format!("account{account}"));
+        setup.redlock.lock_all(["x0", &accounts[0], &accounts[1]])
+    });
+    let _batch = join_all(batch.map(start_waiting)).await;
+    let blocker = setup.hold(["account50"]).await;
+    let waiter = start_waiting(setup.redlock.lock_all(["account50", "account150"])).await;
+    blocker.release().await;
+    let guard = timeout(10 * MS, waiter).await;
+    let _guard = guard.expect("the call was parked").unwrap().unwrap();
+}
+
+/// A client whose waiters are blocked by another client, which holds the pairs `x0` and `y0`, `x1`
+/// and `y1`, and so on.
 struct Setup {
     nodes: Nodes,
     redlock: Redlock,
     log: Arc<EventLog>,
     holder: Option<Guard>,
     oldest: Vec<Waiter>,
+    next_pair: Cell<usize>,
 }
 
 impl Setup {
@@ -209,8 +227,9 @@ impl Setup {
             log,
             holder: None,
             oldest: Vec::new(),
+            next_pair: Cell::new(0),
         };
-        setup.holder = Some(setup.hold(["x", "y"]).await);
+        setup.holder = Some(setup.hold((0..OLDEST).flat_map(pair)).await);
         setup
     }
 
@@ -224,9 +243,15 @@ impl Setup {
         setup
     }
 
-    /// Returns a lock on `x`, `y` and a resource that identifies the waiter.
+    /// Returns a lock on a held pair and a resource that identifies the waiter.
     fn lock(&self, name: &str) -> Lock {
-        self.redlock.lock_all(["x", "y", name])
+        let [x, y] = self.next_pair();
+        self.redlock.lock_all([&x, &y, name])
+    }
+
+    /// Cycles through the pairs, so that no resource becomes hot.
+    fn next_pair(&self) -> [String; 2] {
+        pair(self.next_pair.replace((self.next_pair.get() + 1) % OLDEST))
     }
 
     async fn park(&self, name: &str) -> Waiter {
@@ -237,11 +262,12 @@ impl Setup {
 
     /// Returns a lock on `a` and `b`, which are free but needed by an older waiter.
     async fn behind_older_waiters(&self) -> Lock {
-        start_waiting(self.redlock.lock_all(["x", "y", "a", "b"])).await;
+        let [x, y] = self.next_pair();
+        start_waiting(self.redlock.lock_all([&x, &y, "a", "b"])).await;
         self.redlock.lock_all(["a", "b"])
     }
 
-    async fn hold<const N: usize>(&self, names: [&str; N]) -> Guard {
+    async fn hold(&self, names: impl IntoIterator<Item = impl AsRef<str>>) -> Guard {
         let lock = self.nodes.redlock().lock_all(names);
         lock.ttl(HOUR).await.unwrap()
     }
@@ -250,6 +276,10 @@ impl Setup {
         let resource = Resource::new(name).unwrap();
         self.nodes.memory(0).subscription_count(&resource) > 0
     }
+}
+
+fn pair(index: usize) -> [String; 2] {
+    [format!("x{index}"), format!("y{index}")]
 }
 
 type Waiter = JoinHandle<Result<Guard, Error>>;
