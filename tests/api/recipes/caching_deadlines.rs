@@ -3,6 +3,7 @@
 
 use std::{
     cell::RefCell,
+    future::pending,
     ops::Range,
     pin::pin,
     sync::{Arc, OnceLock},
@@ -129,6 +130,34 @@ async fn unpolled_newest_caller_is_skipped() {
     );
     drop(newest);
     setup.assert_clean().await;
+}
+
+/// No caller is left to skip the newest one, so the lock expires before it's polled again.
+#[tokio::test(start_paused = true)]
+async fn yielded_lock_that_has_expired_is_acquired_again() {
+    let setup = Setup::new();
+    let other = setup.nodes.redlock();
+    let count_keys = async || Err::<String, _>(setup.nodes.count_keys());
+    let mut yields = 0;
+    for _ in 0..20 {
+        let computing = other.get_or_compute(&setup.cache, "k", SECOND);
+        let mut computing = Box::pin(computing.run(pending::<Result<String, ()>>));
+        let mut oldest = Box::pin(setup.request().run(count_keys));
+        let mut newest = Box::pin(setup.request().run(count_keys));
+        assert!(timeout(10 * MS, &mut computing).await.is_err());
+        assert!(timeout(10 * MS, &mut oldest).await.is_err());
+        assert!(timeout(10 * MS, &mut newest).await.is_err());
+
+        drop(computing);
+        yields += u32::from(timeout(100 * MS, oldest).await.is_err());
+        sleep(2 * SECOND).await;
+        let result = newest.await;
+        assert!(
+            matches!(result, Err(ComputeError::Compute(2..))),
+            "{result:?}"
+        );
+    }
+    assert!(yields > 0);
 }
 
 /// Newer callers keep arriving, and only the patient one has enough time.
