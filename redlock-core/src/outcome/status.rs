@@ -69,7 +69,7 @@ impl Status {
     ///
     /// Tasks that share a `Redlock` count as one process if they need the same set of resources. A
     /// crashed process is counted until it misses its turn, and a
-    /// [parked](crate::Redlock::lock_all#contention) waiter isn't counted until it joins the queue.
+    /// [parked](crate::Redlock::lock_all) waiter isn't counted until it joins the queue.
     pub const fn waiting(&self) -> usize {
         self.waiting
     }
