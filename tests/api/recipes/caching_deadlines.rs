@@ -43,7 +43,7 @@ async fn callers_with_equal_deadlines_recover_after_crashed_holder() {
     }
 }
 
-/// Each process's callers reach their deadlines shortly after those of the process ahead of it.
+/// Staggered starts make the processes' oldest callers reach their deadlines one after another.
 #[tokio::test(start_paused = true)]
 async fn processes_that_start_at_different_times_recover() {
     for seed in 0..3 {
