@@ -1,8 +1,9 @@
 //! Creates a `Redlock` from URLs, selecting each node's backend by its scheme.
 
 mod backend_kind;
+mod url_list;
 
-use redlock_core::{ConfigError, Error, Redlock, RedlockBuilder};
+use redlock_core::{ConfigError, Error, Redlock, RedlockBuilder, input};
 
 pub use self::backend_kind::BackendKind;
 
@@ -67,7 +68,8 @@ pub fn builder<Kind>(urls: impl IntoUrls<Kind>) -> Result<RedlockBuilder, Error>
 ///
 /// This trait is implemented for strings, and for arrays, slices, `Vec`s and iterators of strings.
 /// A single string can contain multiple URLs in the same format as `REDLOCK_NODES`, separated by
-/// whitespace or by a comma that precedes a scheme.
+/// whitespace or by a comma or semicolon that precedes a scheme. Whitespace, quotes and byte order
+/// marks around a URL are ignored.
 ///
 /// The `Kind` parameter is inferred by the compiler. It only exists to keep the string and iterator
 /// implementations from overlapping.
@@ -82,14 +84,14 @@ pub trait IntoUrls<Kind> {
 
 impl<T: AsRef<str>> IntoUrls<String> for T {
     fn into_urls(self) -> Vec<String> {
-        split(self.as_ref())
+        url_list::split(self.as_ref())
     }
 }
 
 impl<T: IntoIterator<Item: AsRef<str>>> IntoUrls<Vec<String>> for T {
     fn into_urls(self) -> Vec<String> {
         self.into_iter()
-            .map(|url| url.as_ref().to_owned())
+            .map(|url| input::trim(url.as_ref()).to_owned())
             .collect()
     }
 }
@@ -152,57 +154,4 @@ fn add_redis(_: RedlockBuilder, _: &str, index: usize) -> Result<RedlockBuilder,
     let number = index + 1;
     let message = format!("node {number}: Redis URLs require the `redis-rs` feature");
     Err(ConfigError::new(message).into())
-}
-
-/// Splits at whitespace, and at each comma before a scheme. Other commas are part of a URL, as in
-/// `postgres://a,b/shop`.
-fn split(text: &str) -> Vec<String> {
-    let mut urls = Vec::new();
-    for word in text.split_whitespace() {
-        let mut start = 0;
-        for (comma, _) in word.match_indices(',') {
-            if starts_with_scheme(&word[comma + 1..]) {
-                urls.push(&word[start..comma]);
-                start = comma + 1;
-            }
-        }
-        urls.push(&word[start..]);
-    }
-    urls.into_iter()
-        .map(|url| url.trim_end_matches(','))
-        .filter(|url| !url.is_empty())
-        .map(Into::into)
-        .collect()
-}
-
-fn starts_with_scheme(text: &str) -> bool {
-    let is_in_scheme = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.');
-    text.starts_with(|c: char| c.is_ascii_alphabetic())
-        && text.trim_start_matches(is_in_scheme).starts_with("://")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn urls_are_separated_by_spaces_or_commas() {
-        assert_eq!(split(" a, b\nc,,"), ["a", "b", "c"]);
-        assert_eq!(
-            split(",redis://a,redis-cluster://b,,redis+unix:///c"),
-            ["redis://a", "redis-cluster://b", "redis+unix:///c"]
-        );
-        assert!(split(" ,\n").is_empty());
-    }
-
-    #[test]
-    fn comma_not_followed_by_scheme_is_part_of_url() {
-        assert_eq!(
-            split("postgres://a,b/shop,redis://:x,y@c,redis://d"),
-            ["postgres://a,b/shop", "redis://:x,y@c", "redis://d"]
-        );
-        // A scheme can't start with a digit.
-        let url = "postgres://a/shop?password=x,1://y";
-        assert_eq!(split(url), [url]);
-    }
 }

@@ -1,8 +1,8 @@
 //! TLS configuration for API server connections.
 
-use std::{error::Error, path::Path, sync::Arc};
+use std::{error::Error, fs, path::Path, sync::Arc};
 
-use redlock_core::ConfigError;
+use redlock_core::{ConfigError, input};
 use rustls::{
     ClientConfig, RootCertStore,
     crypto::CryptoProvider,
@@ -34,7 +34,8 @@ pub(crate) fn provider() -> Result<Arc<CryptoProvider>, ConfigError> {
 /// Builds a configuration that trusts only the CA certificates in the given PEM file.
 pub(crate) fn config(ca_file: &Path) -> Result<ClientConfig, Box<dyn Error>> {
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(ca_file)? {
+    let pem = input::pem("it", &fs::read(ca_file)?)?;
+    for certificate in CertificateDer::pem_slice_iter(&pem) {
         roots.add(certificate?)?;
     }
     if roots.is_empty() {

@@ -2,6 +2,8 @@
 
 use redlock_core::ConfigError;
 
+use super::url_list;
+
 /// A backend that can be selected by URL. Public only for the CLI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(hidden)]
@@ -21,15 +23,21 @@ impl BackendKind {
     ///
     /// # Errors
     ///
-    /// Returns [`ConfigError`] if the scheme is unknown. The message lists the schemes this build
-    /// supports, but omits the unknown one because it could be part of a password.
+    /// Returns [`ConfigError`] if `url` is a list of URLs or its scheme is unknown. The message
+    /// lists the schemes this build supports, but omits the unknown one because it could be part of
+    /// a password.
     pub fn from_url(url: &str) -> Result<Self, ConfigError> {
+        if url_list::is_list(url) {
+            return Err(ConfigError::new(
+                "expected one URL, got several: pass each one separately",
+            ));
+        }
         let (scheme, _) = url.split_once("://").unwrap_or_default();
-        match scheme {
+        match scheme.to_ascii_lowercase().as_str() {
             "postgres" | "postgresql" => Ok(Self::Postgres),
             "mysql" | "mariadb" => Ok(Self::MySql),
             "kubernetes" => Ok(Self::Kubernetes),
-            _ if is_redis(&scheme.to_ascii_lowercase()) => Ok(Self::Redis),
+            scheme if is_redis(scheme) => Ok(Self::Redis),
             _ => Err(ConfigError::new(format!(
                 "missing or unknown URL scheme: expected {}",
                 enabled_schemes()

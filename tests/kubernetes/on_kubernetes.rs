@@ -115,7 +115,7 @@ async fn service_account_files_are_validated_and_reloaded() {
     )
     .await;
     fs::write(&ca_file, "").unwrap();
-    assert_fails(&server, server.namespace(), &["a"], "no certificates found").await;
+    assert_fails(&server, server.namespace(), &["a"], "is not a PEM file").await;
 }
 
 #[tokio::test]

@@ -46,6 +46,7 @@ const INPUTS: &[(&str, Outcome)] = &[
     ("HOME=DIR/distrusting postgres://postgres@SERVER?sslmode=require", Fails),
     ("postgres://postgres@SERVER?sslmode=verify-ca", Fails),
     ("postgres://postgres@SERVER?sslmode=verify-ca&sslrootcert=DIR/server.crt", Encrypted),
+    ("postgres://postgres@SERVER?sslmode=verify-ca&sslrootcert=DIR/bom.crt", Encrypted),
     ("postgres://postgres@SERVER?sslmode=verify-full&sslrootcert=DIR/server.crt", Fails),
     ("postgres://postgres@SERVER?sslmode=verify-full&host=db.invalid&hostaddr=127.0.0.1", Fails),
     ("HOME=DIR/home postgres://postgres@SERVER?sslmode=verify-full&host=db.invalid&hostaddr=127.0.0.1", Encrypted),
@@ -60,6 +61,9 @@ const INPUTS: &[(&str, Outcome)] = &[
     ("HOME=DIR/home postgres://app@SERVER", Encrypted),
     ("PGPASSFILE=DIR/home/.pgpass postgres://app@SERVER", Encrypted),
     ("PGPASSFILE=DIR/public.pgpass postgres://app@SERVER", Fails),
+    ("PGPASSFILE=DIR/cr.pgpass postgres://app@SERVER", Encrypted),
+    ("PGPASSFILE=DIR/star.pgpass postgres://app@SERVER", Encrypted),
+    ("PGPORT=PORT\r postgres://postgres@127.0.0.1/postgres", Encrypted),
     ("PGHOST=127.0.0.1 PGPORT=PORT PGUSER=postgres postgres:///postgres", Encrypted),
     ("PGDATABASE=missing postgres://postgres@127.0.0.1:PORT", Fails),
     // Security requirements that can't be met.
@@ -162,6 +166,7 @@ fn start_server() -> Postgres {
                 -keyout ${pair%:*}.key -out ${pair%:*}.crt
         done
         chown --reference=data server.key server.crt
+        for name in client server; do printf '\357\273\277'; cat $name.crt; done >bom.crt
         mkdir -p home/.postgresql distrusting/.postgresql
         cp client.crt distrusting/.postgresql/root.crt
         cp server.crt home/.postgresql/root.crt
@@ -170,8 +175,13 @@ fn start_server() -> Postgres {
     let mut shell = Command::new("sh");
     let output = shell.args(["-ec", script]).current_dir(dir).output();
     assert!(output.as_ref().unwrap().status.success(), "{output:?}");
-    for (name, mode) in [("home/.pgpass", 0o600), ("public.pgpass", 0o644)] {
-        let lines = "other:*:*:app:wrong\n127.0.0.1:*:postgres:app:se\\:cret\n";
+    let lines = "other:*:*:app:wrong\n127.0.0.1:*:postgres:app:se\\:cret\n";
+    for (name, mode, lines) in [
+        ("home/.pgpass", 0o600, lines),
+        ("public.pgpass", 0o644, lines),
+        ("cr.pgpass", 0o600, "*:*:*:app:se\\:cret\r"),
+        ("star.pgpass", 0o600, &format!("\\*:*:*:app:wrong\n{lines}")),
+    ] {
         fs::write(dir.join(name), lines).unwrap();
         fs::set_permissions(dir.join(name), Permissions::from_mode(mode)).unwrap();
     }

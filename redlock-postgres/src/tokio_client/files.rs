@@ -9,7 +9,7 @@ use std::{
     sync::Mutex,
 };
 
-use redlock_core::{ConfigError, locked};
+use redlock_core::{ConfigError, input, locked};
 
 /// A value loaded from files that may be replaced, or damaged, while the node is in use.
 pub(super) struct LastGood<T>(Mutex<State<T>>);
@@ -70,11 +70,13 @@ impl Pem {
     #[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "only TLS needs it"))]
     pub(super) fn read(&self, description: &str) -> Result<Vec<u8>, ConfigError> {
         match self {
-            Self::Inline(text) => Ok(text.clone()),
-            Self::File(path) => read_regular_file(path).map_err(|error| {
-                let path = path.display();
-                ConfigError::new(format!("the {description} {path} cannot be read: {error}"))
-            }),
+            Self::Inline(text) => input::pem(format_args!("the {description}"), text),
+            Self::File(path) => {
+                let subject = format!("the {description} {}", path.display());
+                let unreadable =
+                    |error| ConfigError::new(format!("{subject} cannot be read: {error}"));
+                input::pem(&subject, &read_regular_file(path).map_err(unreadable)?)
+            }
         }
     }
 }
@@ -93,13 +95,13 @@ impl PasswordFile {
 
     /// Reads the password for a host, port, database and user. As in libpq, the file must not be
     /// accessible to other users.
-    pub(super) fn read(&self, target: [&str; 4]) -> Result<String, ConfigError> {
+    pub(super) fn read(&self, target: [&str; 4]) -> Result<Vec<u8>, ConfigError> {
         let reason = match read_regular_file(&self.0) {
             Err(error) => format!("cannot be read: {error}"),
             Ok(_) if is_shared(&self.0) => {
                 "is accessible to other users: set its permissions to 0600".to_owned()
             }
-            Ok(bytes) => match find_password(&String::from_utf8_lossy(&bytes), target) {
+            Ok(bytes) => match find_password(&bytes, target) {
                 Some(password) if !password.is_empty() => return Ok(password),
                 _ => "has no entry for this connection: add one".to_owned(),
             },
@@ -108,30 +110,35 @@ impl PasswordFile {
     }
 }
 
-/// Returns the password from the first line matching the host, port, database and user.
-fn find_password(text: &str, target: [&str; 4]) -> Option<String> {
-    let lines = text.lines().filter(|line| !line.starts_with('#'));
-    lines.map(fields).find_map(|fields| {
-        let mut pairs = fields.iter().zip(target);
-        let is_match = pairs.all(|(field, target)| field == "*" || field == target);
-        fields.into_iter().nth(4).filter(|_| is_match)
+/// Returns the password from the first line matching the host, port, database and user. As in
+/// libpq, a password can be any bytes.
+fn find_password(file: &[u8], target: [&str; 4]) -> Option<Vec<u8>> {
+    let file = file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(file);
+    let lines = file.split(|byte| matches!(byte, b'\r' | b'\n'));
+    let mut entries = lines.filter(|line| !line.starts_with(b"#"));
+    entries.find_map(|mut rest| {
+        for expected in target {
+            // An escaped asterisk is not a wildcard.
+            let is_wildcard = rest.starts_with(b"*:");
+            let (field, after) = split_field(rest);
+            rest = after.filter(|_| is_wildcard || field == expected.as_bytes())?;
+        }
+        Some(split_field(rest).0)
     })
 }
 
-/// Splits a line on colons, honoring backslash escapes.
-fn fields(line: &str) -> Vec<String> {
-    let mut fields = Vec::new();
-    let mut field = String::new();
-    let mut characters = line.chars();
-    while let Some(character) = characters.next() {
-        match character {
-            ':' => fields.push(std::mem::take(&mut field)),
-            '\\' => field.push(characters.next().unwrap_or('\\')),
-            _ => field.push(character),
+/// Returns the first field without its backslash escapes, and the text after its colon, if any.
+fn split_field(line: &[u8]) -> (Vec<u8>, Option<&[u8]>) {
+    let mut field = Vec::new();
+    let mut bytes = line.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b':' => return (field, Some(bytes.as_slice())),
+            b'\\' => field.push(*bytes.next().unwrap_or(byte)),
+            _ => field.push(*byte),
         }
     }
-    fields.push(field);
-    fields
+    (field, None)
 }
 
 fn user_file(unix_path: &str, windows_path: &str) -> Option<PathBuf> {
@@ -176,9 +183,23 @@ mod tests {
     fn pgpass_lookup_uses_first_matching_line() {
         let lines =
             "#h:*:*:*:comment\nh:1:db\nh:2:*:*:other\n\\:\\:1:*:*:u:a\\:b\\\\\r\n*:*:db:u:last";
-        let find = |target| find_password(lines, target);
-        assert_eq!(find(["::1", "1", "db", "u"]).unwrap(), r"a:b\");
-        assert_eq!(find(["h", "1", "db", "u"]).unwrap(), "last");
+        let find = |target| find_password(lines.as_bytes(), target);
+        assert_eq!(find(["::1", "1", "db", "u"]).unwrap(), br"a:b\");
+        assert_eq!(find(["h", "1", "db", "u"]).unwrap(), b"last");
         assert_eq!(find(["#h", "1", "db", "v"]), None);
+    }
+
+    #[test]
+    fn pgpass_password_is_sent_as_it_was_typed() {
+        for (file, password) in [
+            (&b"*:*:*:*:a\r"[..], &b"a"[..]),
+            (b"*:*:*:*:a\r\r\n", b"a"),
+            (b"\xef\xbb\xbfh:*:*:*:a\n*:*:*:*:b", b"a"),
+            (b"\\*:*:*:*:a\n*:*:*:*:b", b"b"),
+            (b"*:*:*:*: caf\xe9 :ignored", b" caf\xe9 "),
+        ] {
+            let found = find_password(file, ["h", "1", "db", "u"]);
+            assert_eq!(found.as_deref(), Some(password), "{}", file.escape_ascii());
+        }
     }
 }

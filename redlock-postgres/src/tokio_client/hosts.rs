@@ -26,7 +26,7 @@ pub(super) struct FilePassword {
     /// The host, port, database and user.
     target: [String; 4],
     /// `None` until the file has had an entry.
-    pub(super) current: LastGood<Option<String>>,
+    pub(super) current: LastGood<Option<Vec<u8>>>,
 }
 
 impl Endpoint {
@@ -115,7 +115,7 @@ impl FilePassword {
     }
 
     /// Rereads the file, and returns its password or else the last one that it contained.
-    pub(super) fn reload(&self) -> Option<String> {
+    pub(super) fn reload(&self) -> Option<Vec<u8>> {
         let target = self.target.each_ref().map(String::as_str);
         self.current.reload(|last| match self.file.read(target) {
             // Most applications don't use the file at all.

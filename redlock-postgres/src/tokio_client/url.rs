@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, ffi::OsString};
 
 use percent_encoding::percent_decode_str;
-use redlock_core::ConfigError;
+use redlock_core::{ConfigError, input};
 use tokio_postgres::Config;
 
 use super::describe;
@@ -21,10 +21,10 @@ impl Parameters {
         env_var: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, ConfigError> {
         let mut parameters = Self(BTreeMap::new());
-        let rest = url.strip_prefix("postgres://");
-        let rest = rest.or_else(|| url.strip_prefix("postgresql://"));
-        let rest =
-            rest.ok_or_else(|| invalid("it must begin with postgres:// or postgresql://"))?;
+        let (scheme, rest) = input::trim(url).split_once("://").unwrap_or_default();
+        if !matches!(&*scheme.to_ascii_lowercase(), "postgres" | "postgresql") {
+            return Err(invalid("it must begin with postgres:// or postgresql://"));
+        }
         let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
         if has_stray_at_sign(address, query) {
             return Err(invalid(
@@ -113,11 +113,11 @@ impl Parameters {
                 continue;
             }
             if let Some(value) = env_var(key) {
-                let not_utf8 = |_| ConfigError::new(format!("the variable {key} is not UTF-8"));
-                self.0.insert(name, value.into_string().map_err(not_utf8)?);
+                self.0.insert(name, parse_variable(key, value)?);
             }
         }
-        if env_var("PGREQUIRESSL").is_some_and(|value| value == "1") {
+        let requires_ssl = env_var("PGREQUIRESSL").unwrap_or_default();
+        if input::trim(&requires_ssl.to_string_lossy()) == "1" {
             self.0.entry("sslmode").or_insert("require".to_owned());
         }
         Ok(())
@@ -141,6 +141,23 @@ impl Parameters {
 
 pub(crate) fn invalid(reason: &str) -> ConfigError {
     ConfigError::new(format!("the PostgreSQL URL is invalid: {reason}"))
+}
+
+/// Returns an environment variable's value, trimmed unless that could change its meaning.
+fn parse_variable(key: &str, value: OsString) -> Result<String, ConfigError> {
+    let not_utf8 = |_| ConfigError::new(format!("the variable {key} is not UTF-8"));
+    let value = value.into_string().map_err(not_utf8)?;
+    match key {
+        // Both select the database, whose name defaults to the user's.
+        "PGDATABASE" | "PGUSER" => input::check_name(key, &value).map(|()| value),
+        "PGPASSWORD" if value.ends_with('\r') => Err(ConfigError::new(
+            "PGPASSWORD contains a carriage return: remove it, or put the percent-encoded \
+             password in the URL",
+        )),
+        // Spaces and quotes may be part of a password.
+        "PGPASSWORD" => Ok(value),
+        _ => Ok(input::trim(&value).to_owned()),
+    }
 }
 
 /// Returns `true` if it's unclear whether an `@` terminates the credentials. Part of the password
@@ -304,6 +321,14 @@ mod tests {
         let parameters = parse("postgres://a", &[("PGHOST", "b"), ("PGPORT", "7")]).unwrap();
         assert_eq!(parameters.get("host"), Some("a"));
         assert_eq!(parameters.get("port"), Some("7"));
+    }
+
+    #[test]
+    fn password_is_exact_and_other_variables_are_trimmed() {
+        let variables = [("PGPASSWORD", " 'a' "), ("PGREQUIRESSL", "1\r")];
+        let parameters = parse("postgres://a", &variables).unwrap();
+        assert_eq!(parameters.get("password"), Some(" 'a' "));
+        assert_eq!(parameters.get("sslmode"), Some("require"));
     }
 
     #[test]
