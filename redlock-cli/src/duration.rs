@@ -2,13 +2,23 @@
 
 use std::time::Duration;
 
+use redlock_core::input;
+
 /// Parses a duration with a unit.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
+    let text = input::trim(text);
     let has_no_unit = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     if has_no_unit {
         return Err(format!(
             "missing unit: use {text}s for seconds, {text}ms for milliseconds"
         ));
+    }
+    // humantime reads this unit as months.
+    if text
+        .split(|c: char| !c.is_alphabetic())
+        .any(|unit| unit == "M")
+    {
+        return Err("the unit M is ambiguous: use m for minutes, or write months".to_owned());
     }
     humantime::parse_duration(text)
         .map_err(|error| format!("{error}; expected a duration such as 500ms, 10s or \"1m 30s\""))

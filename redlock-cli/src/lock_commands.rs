@@ -1,7 +1,12 @@
 //! The `lock`, `unlock` and `extend` subcommands, which manage locks that outlive this process.
 
-use std::{ffi::OsStr, io, time::Duration};
+use std::{
+    ffi::OsStr,
+    io::{self, Read},
+    time::Duration,
+};
 
+use redlock_core::input;
 use redlocks::{
     Error, Guard, Lease, Redlock, ReleaseOutcome, Renewal,
     admin::Status,
@@ -124,13 +129,15 @@ pub(crate) async fn unlock(common: &Common, args: &Unlock) -> Result<Outcome, Ou
     wait_for_slow_nodes(&redlock).await;
     let name = lease.resource();
     let report = release.report();
+    let hint = padding_hint(lease.token());
     let outcome = match release.outcome() {
         ReleaseOutcome::Released => Outcome::new(ExitCode::SUCCESS, "released"),
-        ReleaseOutcome::Expired => Outcome::new(ExitCode::NOT_HELD, "not_held")
-            .message(format!("{name:?} was not held by this token: {report}")),
+        ReleaseOutcome::Expired => Outcome::new(ExitCode::NOT_HELD, "not_held").message(format!(
+            "{name:?} was not held by this token{hint}: {report}"
+        )),
         ReleaseOutcome::TakenByAnother => Outcome::new(ExitCode::NOT_HELD, "held_by_another")
             .message(format!(
-                "{name:?} was held by another client, not by this token: {report}"
+                "{name:?} was held by another client, not by this token{hint}: {report}"
             )),
         _ => Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(release.to_string()),
     };
@@ -153,7 +160,9 @@ pub(crate) async fn extend(common: &Common, args: &Extend) -> Result<Outcome, Ou
                 Some(report) => format!(": {report}"),
                 None => String::new(),
             };
-            let message = format!("{:?} is not held by this token{nodes}", lease.resource());
+            let name = lease.resource();
+            let hint = padding_hint(lease.token());
+            let message = format!("{name:?} is not held by this token{hint}{nodes}");
             Outcome::from(error).message(message)
         }
         Err(error) => error.into(),
@@ -170,14 +179,18 @@ fn lease(name: &str, token: &OsStr, ttl: Duration) -> Result<Lease, Outcome> {
 
 /// Parses a token argument. `-` reads standard input without its final line break, and
 /// `env:VARIABLE` reads an environment variable. Anything else is the token itself.
-fn read_token(argument: &OsStr, mut stdin: impl io::Read) -> Result<Token, String> {
+fn read_token(argument: &OsStr, stdin: impl Read) -> Result<Token, String> {
     // On Unix, the encoded bytes are the original ones. On Windows, they are UTF-8.
     let mut bytes = argument.as_encoded_bytes().to_vec();
     if argument == "-" {
         bytes.clear();
         stdin
+            .take(MAX_TOKEN_BYTES as u64 + 1)
             .read_to_end(&mut bytes)
             .map_err(|error| format!("could not read a token from standard input: {error}"))?;
+        if bytes.len() > MAX_TOKEN_BYTES {
+            return Err("standard input is too long to be a token".to_owned());
+        }
         // Other clients' tokens may contain arbitrary bytes, so strip only one trailing newline.
         if bytes.ends_with(NEWLINE) {
             bytes.truncate(bytes.len() - NEWLINE.len());
@@ -188,8 +201,30 @@ fn read_token(argument: &OsStr, mut stdin: impl io::Read) -> Result<Token, Strin
             .ok_or_else(|| format!("environment variable {name} is not set"))?
             .into_encoded_bytes();
     }
-    Token::from_bytes(bytes).map_err(|error| error.to_string())
+    let token = Token::from_bytes(bytes).map_err(|error| error.to_string())?;
+    Ok(trim_own_token(&token).unwrap_or(token))
 }
+
+/// Returns the token without its padding, if it is in this library's format. In another client's
+/// token, any byte may be significant.
+fn trim_own_token(token: &Token) -> Option<Token> {
+    let text = str::from_utf8(token.as_bytes()).ok()?;
+    let trimmed = Token::from_bytes(input::trim(text)).ok()?;
+    // Only this library's tokens have this flag.
+    trimmed.fingerprint().notifies_waiters().then_some(trimmed)
+}
+
+/// Returns a remark for a token that didn't match, if padding is the likely cause.
+fn padding_hint(token: &Token) -> String {
+    let text = str::from_utf8(token.as_bytes()).unwrap_or_default();
+    match input::check_name("the token", text) {
+        Ok(()) => String::new(),
+        Err(cause) => format!(" ({cause})"),
+    }
+}
+
+/// Far more than any token needs. It stops `-` from reading an endless stream into memory.
+const MAX_TOKEN_BYTES: usize = 64 << 10;
 
 /// The line break that `echo` appends.
 const NEWLINE: &[u8] = if cfg!(windows) { b"\r\n" } else { b"\n" };

@@ -4,6 +4,7 @@ mod admin;
 mod args;
 mod doctor;
 mod duration;
+mod environment;
 mod finding;
 mod generate;
 mod lock_commands;
@@ -19,6 +20,8 @@ mod signals;
 use std::process;
 
 use clap::Parser;
+use redlock_core::input;
+use redlocks::node::Resource;
 use tokio::runtime::Builder;
 
 use self::{
@@ -27,7 +30,20 @@ use self::{
 };
 
 fn main() -> process::ExitCode {
-    let Cli { common, command } = Cli::parse();
+    let Cli {
+        mut common,
+        mut command,
+    } = Cli::parse();
+    let applied = environment::apply(&mut common, &mut command);
+    if let Err(error) = applied.and_then(|()| check_lock_name(&command)) {
+        match command {
+            // Standard output belongs to the program that `run` starts.
+            #[cfg(unix)]
+            Command::Run(_) => error.print_to_stderr(common.format()),
+            _ => drop(print(&common, error)),
+        }
+        return process::ExitCode::from(ExitCode::USAGE.0);
+    }
     // rustls cannot pick a default when two crypto providers are compiled in. Installing one only
     // fails if a default has already been set.
     #[allow(
@@ -47,6 +63,19 @@ fn main() -> process::ExitCode {
     #[cfg(unix)]
     outcome.reraise_interrupt();
     process::ExitCode::from(outcome.exit_code.0)
+}
+
+/// Refuses to acquire a lock whose name only looks like the one that other hosts use. The other
+/// subcommands accept any name, so that they can manage every existing lock.
+fn check_lock_name(command: &Command) -> Result<(), Outcome> {
+    let name = match command {
+        Command::Lock(args) => &args.name,
+        #[cfg(unix)]
+        Command::Run(args) => &args.name,
+        _ => return Ok(()),
+    };
+    let name = Resource::new(name)?;
+    input::check_name(format_args!("the name {name:?}"), name.as_str()).map_err(Outcome::usage)
 }
 
 /// Runs a command and prints its result.

@@ -14,7 +14,8 @@ pub(crate) fn store(common: &Common, url: &str) -> Result<MySqlStore, Box<dyn Er
         return Ok(MySqlStore::open(url)?);
     };
     if common.cacert.is_some() && !verifies_server(&url) {
-        return Err("--cacert requires `ssl-mode=verify_identity` in the MySQL URL".into());
+        let message = "with --cacert or REDLOCK_CACERT, add `ssl-mode=verify_identity` to the URL";
+        return Err(message.into());
     }
     for (parameter, file) in [
         ("ssl-ca", &common.cacert),

@@ -1,7 +1,8 @@
 //! Builds nodes from command-line options and environment variables.
 
-use std::{env, fmt::Display, fs, path::Path, time::Duration};
+use std::{fmt::Display, fs, path::Path, time::Duration};
 
+use redlock_core::input;
 use redlocks::{
     BackendKind, IntoUrls, Redlock, RedlockBuilder,
     adapter::NodeUrl,
@@ -36,8 +37,13 @@ pub(crate) struct RecordsConfig {
 /// Parses each node's URL, selecting the backend by its scheme.
 pub(crate) fn configs(common: &Common) -> Result<Vec<NodeConfig>, Outcome> {
     let certificates = certificates(common)?;
+    if common.nodes.is_empty() {
+        return Err(Outcome::usage(
+            "no nodes configured: use --node URL or set REDLOCK_NODES",
+        ));
+    }
     let mut configs = Vec::new();
-    for (index, url) in urls(common)?.iter().enumerate() {
+    for (index, url) in common.nodes.iter().into_urls().iter().enumerate() {
         let config = match BackendKind::from_url(url).map_err(|error| invalid_node(index, error))? {
             BackendKind::Redis => redis_config(url, index, certificates.clone())?,
             BackendKind::Postgres => postgres_config(url, index, certificates.clone())?,
@@ -164,25 +170,6 @@ pub(crate) async fn wait_for_slow_nodes(redlock: &Redlock) {
     redlock.flush(SLOW_NODE_TIMEOUT).await;
 }
 
-/// Returns the URLs from `--node`, or from `REDLOCK_NODES` if the option is missing.
-fn urls(common: &Common) -> Result<Vec<String>, Outcome> {
-    if !common.nodes.is_empty() {
-        return Ok(common.nodes.clone());
-    }
-    let value = env::var_os("REDLOCK_NODES").unwrap_or_default();
-    let Some(value) = value.to_str() else {
-        let message = "REDLOCK_NODES is not valid UTF-8: percent-encode the invalid bytes";
-        return Err(Outcome::usage(message));
-    };
-    let urls = value.into_urls();
-    if urls.is_empty() {
-        return Err(Outcome::usage(
-            "no nodes configured: use --node URL or set REDLOCK_NODES",
-        ));
-    }
-    Ok(urls)
-}
-
 fn redis_config(
     url: &str,
     index: usize,
@@ -227,7 +214,8 @@ fn certificates(common: &Common) -> Result<Option<TlsCertificates>, Outcome> {
         (None, None) => None,
         _ => {
             return Err(Outcome::usage(
-                "a client certificate requires both --cert and --key",
+                "a client certificate requires both --cert and --key, or REDLOCK_CERT and \
+                 REDLOCK_KEY",
             ));
         }
     };
@@ -241,11 +229,9 @@ fn certificates(common: &Common) -> Result<Option<TlsCertificates>, Outcome> {
 }
 
 fn read_pem(path: &Path) -> Result<Vec<u8>, Outcome> {
-    match fs::read_to_string(path) {
-        Ok(text) if text.contains("-----BEGIN ") => Ok(text.into_bytes()),
-        Ok(_) => Err(Outcome::usage(format!("{path:?} is not a PEM file"))),
-        Err(error) => Err(Outcome::usage(format!("could not read {path:?}: {error}"))),
-    }
+    let unreadable = |error| Outcome::usage(format!("could not read {path:?}: {error}"));
+    let bytes = fs::read(path).map_err(unreadable)?;
+    input::pem(format_args!("{path:?}"), &bytes).map_err(Outcome::usage)
 }
 
 /// The TTL that `unlock` assumes, since it doesn't know the real one. It is long enough for every

@@ -156,7 +156,7 @@ fn json_escapes_control_characters_in_names() {
     let cli = TestCli::start();
     let name = "a\u{1b}[2J\u{7f}\u{9b}2Jb";
     for args in [
-        &["lock", name, "60s", "--json"][..],
+        &["unlock", name, "token", "--json"][..],
         &["status", name, "--json"],
     ] {
         let output = cli.run(args);
