@@ -2,5 +2,6 @@
 
 mod fred;
 mod node;
+mod planned_failover;
 mod redis_rs;
 mod urls;
