@@ -74,6 +74,10 @@ impl<C: 'static> Connector<C> for RotatingCredentials<C> {
         self.connector.is_borrowed()
     }
 
+    fn pinned_database(&self) -> Option<i64> {
+        self.connector.pinned_database()
+    }
+
     fn backup(&self) -> Option<SharedConnector<C>> {
         Some(Arc::new(Self::new(self.connector.backup()?)))
     }

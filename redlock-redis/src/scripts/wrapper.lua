@@ -5,6 +5,14 @@
 -- returns only the ID, which is much cheaper to encode and parse than an array.
 local request_id = table.remove(ARGV, 1)
 
+-- On a borrowed connection, the ID is followed by `@` and the database to use. A script's SELECT
+-- doesn't affect the connection. If it's denied, the application can't have switched either.
+local separator = string.find(request_id, '@', 1, true)
+if separator then
+  redis.pcall('SELECT', string.sub(request_id, separator + 1))
+  request_id = string.sub(request_id, 1, separator - 1)
+end
+
 -- Errors are caught and returned, because older servers hide the code of an uncaught error.
 local succeeded, result = pcall(function()
 SCRIPT

@@ -4,4 +4,5 @@
 pub(crate) mod kind;
 mod mismatched_replies;
 mod outages;
+mod select;
 mod sharing;
