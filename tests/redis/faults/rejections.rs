@@ -81,6 +81,25 @@ async fn missing_auth_is_a_configuration_error(adapter: Adapter) {
     );
 }
 
+each_adapter!(refused_database_selection_is_a_configuration_error);
+async fn refused_database_selection_is_a_configuration_error(adapter: Adapter) {
+    let options = Options::new().password("s3same");
+    let options = options.user("u", "secret", ["~*", "+@all", "-select"]);
+    let server = options.start().unwrap();
+    for (credentials, settings, code) in [
+        ("", "1", "NOAUTH"),
+        ("", "1?protocol=resp3", "NOAUTH"),
+        ("u:secret@", "1", "NOPERM"),
+    ] {
+        let url = format!(
+            "redis://{credentials}127.0.0.1:{}/{settings}",
+            server.port()
+        );
+        let failure = (FailureKind::Misconfigured, Delivery::NotSent);
+        assert_acquire_fails(&adapter.open(&url), code, failure).await;
+    }
+}
+
 each_adapter!(missing_acl_permission_is_a_configuration_error);
 async fn missing_acl_permission_is_a_configuration_error(adapter: Adapter) {
     let server = Server::start().unwrap();
