@@ -6,6 +6,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     pin::Pin,
     sync::{Arc, Barrier, Mutex, mpsc},
+    task::Poll,
     thread,
     time::Duration,
 };
@@ -26,7 +27,7 @@ use redlocks::{
 use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::{
     runtime::Handle,
-    task::yield_now,
+    task::{JoinSet, yield_now},
     time::{Instant, timeout},
 };
 
@@ -357,6 +358,62 @@ fn racing_first_calls_leave_one_background_task() {
 
         yield_now().await;
         assert_eq!(Handle::current().metrics().num_alive_tasks(), 1);
+    };
+    run_with_timeout(60 * SECOND, || paused_runtime().block_on(scenario));
+}
+
+/// A runtime that can stop partway through its shutdown, as a multi-threaded Tokio runtime does
+/// while it waits for a poll to return. Its tasks are gone by then, but its timers still work.
+#[derive(Debug)]
+struct ClosingRuntime {
+    runtime: TokioRuntime,
+    tasks: Mutex<Option<JoinSet<()>>>,
+}
+
+impl ClosingRuntime {
+    async fn close(&self) {
+        let mut tasks = self.tasks.lock().unwrap().take().unwrap();
+        tasks.shutdown().await;
+    }
+}
+
+impl Runtime for ClosingRuntime {
+    fn now(&self) -> Moment {
+        self.runtime.now()
+    }
+
+    fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()> {
+        self.runtime.sleep_until(deadline)
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
+        if let Some(tasks) = &mut *self.tasks.lock().unwrap() {
+            tasks.spawn(task);
+        }
+        Ok(())
+    }
+}
+
+/// If this poll never returned, the process could never exit.
+#[test]
+fn permit_waiter_yields_to_runtime_that_is_shutting_down() {
+    let scenario = async {
+        let runtime = Arc::new(ClosingRuntime {
+            runtime: TokioRuntime::new(),
+            tasks: Mutex::new(Some(JoinSet::new())),
+        });
+        let nodes = Nodes::new(1);
+        let builder = nodes.builder().runtime(Arc::clone(&runtime));
+        let semaphore = builder.build().unwrap().semaphore("s", 1);
+        let _permit = semaphore.acquire().await.unwrap();
+
+        // The waiter only starts to watch the permit once it has acquired the semaphore's gate.
+        nodes.script(0, RequestKind::Acquire, Fault::DelayReply(MS));
+        let mut waiter = Box::pin(semaphore.acquire());
+        assert!(futures::poll!(&mut waiter).is_pending());
+        runtime.close().await;
+        tokio::time::sleep(2 * MS).await;
+        assert!(!matches!(futures::poll!(waiter), Poll::Ready(Ok(_))));
     };
     run_with_timeout(60 * SECOND, || paused_runtime().block_on(scenario));
 }
