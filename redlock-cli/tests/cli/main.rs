@@ -35,6 +35,8 @@ mod shared_pgbouncer;
 #[cfg(unix)]
 mod shell_session;
 mod support;
+#[cfg(target_os = "linux")]
+mod survivors;
 #[cfg(unix)]
 mod terminal;
 mod topologies;

@@ -215,7 +215,20 @@ impl RunningCommand {
             .stderr(stderr)
             .spawn()
             .unwrap();
-        let stdout = BufReader::new(process.stdout.take().unwrap());
+        let stdout = process.stdout.take().unwrap();
+        Self::new(process, stdout)
+    }
+
+    /// Starts a command whose standard error is also read by [`Self::next_line`].
+    #[cfg(target_os = "linux")]
+    pub(crate) fn with_merged_output(mut command: Command) -> Self {
+        let (reader, writer) = std::io::pipe().unwrap();
+        command.stdout(writer.try_clone().unwrap()).stderr(writer);
+        Self::new(command.spawn().unwrap(), reader)
+    }
+
+    fn new(process: Child, stdout: impl Read + Send + 'static) -> Self {
+        let stdout = BufReader::new(stdout);
         let (sender, lines) = channel();
         // Pass the lines through a channel, because a read from a pipe cannot time out.
         thread::spawn(move || {
