@@ -112,6 +112,15 @@ pub(crate) fn manifest(old: Option<&VersionedRecord>, new: &Record, now: StoreTi
     })
 }
 
+/// Builds a request body that creates a Lease with our label but no record.
+pub(crate) fn empty_manifest(name: &str) -> Value {
+    json!({
+        "apiVersion": "coordination.k8s.io/v1",
+        "kind": "Lease",
+        "metadata": { "name": name, "labels": { KEY_LABEL: name } },
+    })
+}
+
 fn spec(holder: &RecordHolder, now: StoreTime) -> Value {
     let seconds = (holder.expires_at.as_micros() - now.as_micros()) / 1_000_000;
     let now = UNIX_EPOCH + Duration::from_micros(now.as_micros().unsigned_abs());

@@ -17,6 +17,7 @@ use redlocks_tests::{
     server::Options,
     timeouts::{HOUR, LONG},
 };
+use serde_json::json;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpStream},
@@ -228,6 +229,32 @@ async fn write_with_unknown_outcome_is_not_retried() {
         let writes = requests.iter().filter(|head| !head.starts_with("GET"));
         assert_eq!(writes.count(), 1);
     }
+}
+
+/// The server reports a failed precondition with the kind `Lease`, rather than `leases`.
+#[tokio::test]
+async fn sweep_continues_after_a_lease_has_changed() {
+    let lease = |name| {
+        json!({ "metadata": {
+            "name": name,
+            "uid": name,
+            "resourceVersion": "1",
+            "labels": { "redlocks/key": name },
+            "annotations": { "redlocks/keep-until": "0" },
+        }})
+    };
+    let items = ["a", "changed", "b"].map(lease);
+    let list = json!({ "metadata": {}, "items": items }).to_string();
+    let respond = move |head: &str| match head.split_once(' ') {
+        Some(("GET", _)) => response("200 OK", &list),
+        _ if head.contains("/changed ") => {
+            response("409 Conflict", r#"{"details": {"kind": "Lease"}}"#)
+        }
+        _ => response("200 OK", "{}"),
+    };
+    let (store, _) = serve_store(respond).await;
+    let mut connection = store.connect().await.unwrap();
+    assert_eq!(connection.sweep(10).await.unwrap(), 2);
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use redlocks_tests::{
     server::{Direction, Flow, Servers},
     timeouts::{HOUR, LONG, MS, wait_until},
 };
+use serde_json::json;
 use tokio::time::timeout;
 
 use crate::postgres::{assert_contains, run};
@@ -141,4 +142,36 @@ fn doctor_reports_kubernetes_role_that_cannot_sweep() {
     assert_contains(&report, "risk [no-sweep]");
     assert_contains(&report, "never deleted: system:serviceaccount:");
     run(url, &["lock", "a", "10m", "--strict"], 0);
+}
+
+#[test]
+#[ignore = "needs an API server"]
+fn doctor_reports_kubernetes_role_that_cannot_create_leases() {
+    let server = Kubernetes::shared().unwrap();
+    server.allow_only(&["get", "list", "delete"]).unwrap();
+    let report = run(&server.url_for(server.namespace()), &["doctor"], 1).stdout;
+    assert_contains(&report, "is not allowed to `create` Leases");
+}
+
+#[tokio::test]
+#[ignore = "needs an API server"]
+async fn doctor_reports_missing_kubernetes_namespace() {
+    let server = Kubernetes::shared().unwrap();
+    // Without a cluster-wide binding, a missing namespace looks like a missing Role.
+    let namespace = server.namespace();
+    let binding = json!({
+        "metadata": { "name": namespace },
+        "roleRef": { "kind": "ClusterRole", "name": "cluster-admin" },
+        "subjects": [{ "kind": "ServiceAccount", "name": "scheduler", "namespace": namespace }],
+    });
+    let path = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
+    let admin = server.admin();
+    admin.send("POST", path, &binding.to_string()).unwrap();
+    let url = &server.url_for("missing");
+    let doctor = || run(url, &["doctor"], 1).stdout;
+    let is_bound = async || !doctor().contains("is not allowed");
+    wait_until("the binding takes effect", is_bound).await;
+    let report = doctor();
+    assert_contains(&report, "the namespace does not exist");
+    assert_contains(&report, "0 usable");
 }
