@@ -16,7 +16,8 @@ use redlock_core::{Resource, locked};
 #[derive(Clone, Default)]
 pub(super) struct KeyLocks(Arc<Mutex<HashMap<Resource, Completion>>>);
 
-/// Resolves when a [`KeyGuard`] is dropped.
+/// Resolves when a [`KeyGuard`] is dropped. `Shared` can lose a wakeup if several threads poll it,
+/// but all requests run on the background thread.
 type Completion = Shared<Receiver<()>>;
 
 /// A request's place in line for its resources. Dropping it lets the next requests start.
