@@ -264,6 +264,7 @@ async fn renewal_and_manual_extension_emit_events() {
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     assert_eq!(log.count("not extended by holder"), 1);
     guard.lost().await;
+    sleep(LOSS_REPORT_DELAY).await;
     assert_eq!(log.gauges(), (0, 0));
     assert_eq!(log.count("lost Expired"), 1);
     drop(guard);
@@ -278,6 +279,7 @@ async fn loss_is_reported_once() {
     let guard = redlock.lock("r").await.unwrap();
     (0..2).for_each(|node| nodes.memory(node).evict(&resource()));
     guard.lost().await;
+    sleep(LOSS_REPORT_DELAY).await;
     assert_eq!(log.count("lost QuorumLost"), 1);
     guard.check().unwrap_err();
     guard.release().await;
@@ -476,6 +478,8 @@ async fn holder_learns_of_loss_before_observers() {
 
     nodes.memory(0).evict(&resource());
     guard.extend(SECOND).await.unwrap_err();
+    assert_eq!(*order.0.lock().unwrap(), ["holder"]);
+    sleep(LOSS_REPORT_DELAY).await;
     assert_eq!(*order.0.lock().unwrap(), ["holder", "observer"]);
 }
 
@@ -652,3 +656,6 @@ async fn long_wait_is_a_warning_once_for_locks_and_never_for_followers() {
     sleep(65 * SECOND).await;
     assert_eq!(take_flags(), [false, false]);
 }
+
+/// Observers learn of a loss within this time of the holder.
+const LOSS_REPORT_DELAY: Duration = Duration::from_millis(2);

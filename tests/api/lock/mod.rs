@@ -33,6 +33,7 @@ mod run;
 mod runtimes;
 mod slow_backend;
 mod split_timeout;
+mod stopping_work;
 mod subscriptions;
 mod tickets;
 mod transient_errors;

@@ -71,9 +71,9 @@ async fn new_term_starts_after_leader_is_cancelled_or_steps_down() {
         name(election.current_leader().await.unwrap()).as_deref(),
         Some("one")
     );
-    // Aborting the task drops the future, which releases the lock.
+    // Aborting the task drops the future, which releases the lock 100 ms later.
     first.abort();
-    sleep(20 * MS).await;
+    sleep(120 * MS).await;
     assert_eq!(
         name(election.current_leader().await.unwrap()).as_deref(),
         Some("two")
@@ -81,7 +81,7 @@ async fn new_term_starts_after_leader_is_cancelled_or_steps_down() {
     // The second leader steps down after half a second, but is reelected as the only candidate.
     sleep(5 * SECOND).await;
     second.abort();
-    sleep(20 * MS).await;
+    sleep(120 * MS).await;
     assert_eq!(election.current_leader().await.unwrap(), None);
     let fences = terms.fences.lock().unwrap();
     assert!(

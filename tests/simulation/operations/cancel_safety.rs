@@ -22,6 +22,8 @@ struct CancellationTest {
     sim: SimRuntime,
     cluster: SimCluster,
     redlock: Redlock,
+    /// How long the operation is meant to keep its keys after it is cancelled.
+    release_delay: Duration,
 }
 
 impl CancellationTest {
@@ -38,6 +40,7 @@ impl CancellationTest {
             sim,
             cluster,
             redlock,
+            release_delay: Duration::ZERO,
         }
     }
 
@@ -113,7 +116,8 @@ impl CancellationTest {
             assert!(self.redlock.flush(FLUSH_TIMEOUT).await);
         });
         let elapsed = self.sim.now().duration_since(start);
-        assert!(elapsed < 100 * MS, "cleanup took {elapsed:?}");
+        let limit = self.release_delay + 100 * MS;
+        assert!(elapsed < limit, "cleanup took {elapsed:?}");
         self.keys() == 0
     }
 }
@@ -195,7 +199,11 @@ fn acquire_with_timeout_is_cancel_safe() {
 
 #[test]
 fn cancelled_run_leaves_no_keys() {
-    assert_cancel_safe(CancellationTest::new, async |redlock| {
+    let setup = |seed| CancellationTest {
+        release_delay: 100 * MS,
+        ..CancellationTest::new(seed)
+    };
+    assert_cancel_safe(setup, async |redlock| {
         drop(redlock.lock("r").run(async |_| yield_twice().await).await);
     });
 }
@@ -330,6 +338,7 @@ fn guard_can_outlive_its_redlock() {
             sim,
             cluster,
             redlock,
+            ..
         } = fixture;
         drop(redlock);
         sim.advance(10 * MS);

@@ -9,11 +9,11 @@ use std::{
 
 use futures::{
     FutureExt, StreamExt,
-    future::{ready, select},
+    future::{BoxFuture, ready, select},
     stream::FuturesUnordered,
 };
 
-use super::{LockId, Shared};
+use super::{LockId, Shared, Unreleased};
 use crate::{node::Operation, runtime::locked};
 
 impl Shared {
@@ -21,24 +21,26 @@ impl Shared {
     /// thread for at most [`MAX_EXIT_DELAY`] in total.
     pub(super) fn release_abandoned(self: &Arc<Self>) {
         let now = self.runtime.now();
-        let (locks, remaining) = {
+        let (locks, elapsed) = {
             let mut state = locked(&self.state);
             let locks = mem::take(&mut state.abandoned);
             if locks.is_empty() {
                 return;
             }
-            // All guards dropped during shutdown share a single time limit.
+            // All guards dropped during shutdown share a single time limit. Their delays count from
+            // the same moment, since that is when their work stopped.
             let shutdown_at = *state.runtime_shutdown_at.get_or_insert(now);
-            (
-                locks,
-                MAX_EXIT_DELAY.saturating_sub(now.duration_since(shutdown_at)),
-            )
+            (locks, now.duration_since(shutdown_at))
         };
         let (unreleased, released) = mpsc::channel::<()>();
-        for lock in locks {
+        for Unreleased { lock, delay } in locks {
+            let delay = delay.saturating_sub(elapsed);
             let jobs = Arc::clone(self);
             let unreleased = unreleased.clone();
             self.runtime.finish(Box::pin(async move {
+                if !delay.is_zero() {
+                    jobs.sleep(delay).await;
+                }
                 jobs.release_everywhere(&lock).await;
                 drop(unreleased);
             }));
@@ -46,7 +48,7 @@ impl Shared {
         drop(unreleased);
         // Nothing is ever sent. This returns on timeout, or once every release has dropped its
         // sender.
-        let _ = released.recv_timeout(remaining);
+        let _ = released.recv_timeout(MAX_EXIT_DELAY.saturating_sub(elapsed));
     }
 
     /// Releases a lock on all nodes. Once a quorum has responded, waits only briefly for the rest.
@@ -63,16 +65,18 @@ impl Shared {
             .filter(|index| !self.nodes[*index].info().borrows_connection())
             .map(release)
             .collect();
-        let timer = |timeout| {
-            self.runtime
-                .sleep_until(self.runtime.now().saturating_add(timeout))
-        };
         let majority = releases
             .by_ref()
             .take(self.nodes.len() / 2 + 1)
             .for_each(|_| ready(()));
-        select(majority, timer(MAX_EXIT_DELAY)).await;
-        select(releases.for_each(|_| ready(())), timer(MINORITY_EXIT_DELAY)).await;
+        select(majority, self.sleep(MAX_EXIT_DELAY)).await;
+        let minority = releases.for_each(|_| ready(()));
+        select(minority, self.sleep(MINORITY_EXIT_DELAY)).await;
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        let runtime = &self.runtime;
+        runtime.sleep_until(runtime.now().saturating_add(duration))
     }
 }
 
