@@ -4,8 +4,14 @@
 use std::time::{Instant, SystemTime};
 
 use futures::{TryStreamExt, future::join_all};
-use redlocks::node::{FailureKind, LockNode, Vote};
-use redlocks_tests::mysql::{MySql, MySqlOptions};
+use redlocks::{
+    mysql::MySqlStore,
+    node::{FailureKind, LockNode, Vote},
+};
+use redlocks_tests::{
+    mysql::{MySql, MySqlOptions},
+    server::reissue_as_version_1,
+};
 use tokio::time::sleep;
 
 use crate::support::{
@@ -38,6 +44,44 @@ async fn tls_verifies_server_certificate_against_ca() {
     let plain = open(&format!("{url}?ssl-mode=disabled"));
     let error = acquire(&plain, "r", "mine").await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+}
+
+#[test]
+fn tls_mode_that_would_ignore_the_ca_is_rejected() {
+    let open = |query| MySqlStore::open(format!("mysql://db/shop?{query}"));
+    for query in [
+        "ssl-mode=required&ssl-ca=ca.pem",
+        "sslca=ca.pem&sslmode=REQUIRED",
+        "ssl-mode=verify_ca&ssl-ca=ca.pem&ssl-mode=required",
+    ] {
+        let error = open(query).unwrap_err().to_string();
+        assert!(error.contains("`ssl-mode=verify_identity`"), "{error}");
+    }
+    open("ssl-mode=verify_ca&ssl-ca=ca.pem").unwrap();
+    open("ssl-mode=required&ssl-cert=cert.pem&ssl-key=key.pem").unwrap();
+}
+
+#[tokio::test]
+async fn tls_works_with_an_ipv6_address() {
+    let server = MySqlOptions::new().tls().start().unwrap();
+    // Unlike `::1`, this address also exists in a container without an IPv6 network.
+    let host = "[::ffff:7f00:1]";
+    let node = open(&create_user(&server, "ALL").replace("127.0.0.1", host));
+    assert_eq!(acquire(&node, "r", "mine").await.unwrap(), Vote::granted());
+    assert!(node.label().starts_with(host), "{}", node.label());
+}
+
+#[tokio::test]
+async fn tls_error_for_version_1_certificate_names_the_remedy() {
+    let mut server = MySqlOptions::new().tls().start().unwrap();
+    server.kill();
+    reissue_as_version_1(server.certificate().unwrap()).unwrap();
+    server.restart().unwrap();
+    let error = acquire(&open(&server.url()), "r", "mine")
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+    assert!(error.to_string().contains("X.509 version 3"), "{error}");
 }
 
 #[tokio::test]

@@ -34,6 +34,7 @@ pub(crate) mod template;
 mod wait;
 
 pub use self::{
+    certificate::reissue_as_version_1,
     cluster::Cluster,
     error::ServerError,
     fake::{FakeReply, FakeServer},
