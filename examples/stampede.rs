@@ -21,15 +21,17 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let callers = (0..50).map(|_| {
         redlock
             .get_or_compute(&cache, "rates:eur", Duration::from_secs(60))
-            .run(async || timeout(Duration::from_secs(10), fetch_rate()).await?)
+            .run(async || timeout(Duration::from_secs(10), fetch_rate("eur")).await?)
     });
     let rates = try_join_all(callers).await?;
-    println!("{} callers got the rate {}", rates.len(), rates[0]);
+    let rate = rates[0].as_deref().unwrap_or("unknown");
+    println!("{} callers got the rate {rate}", rates.len());
     Ok(())
 }
 
-async fn fetch_rate() -> io::Result<String> {
+/// Returns `None` for an unknown currency. Unlike an error, that result is cached.
+async fn fetch_rate(currency: &str) -> io::Result<Option<String>> {
     println!("asking the bank");
     sleep(Duration::from_millis(500)).await;
-    Ok("1.08".to_owned())
+    Ok((currency == "eur").then(|| "1.08".to_owned()))
 }

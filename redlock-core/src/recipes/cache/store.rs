@@ -79,6 +79,8 @@ impl Error for CacheError {
 
 /// A value that can be converted to and from bytes for storage in a [`Cache`].
 ///
+/// This is implemented for `String`, `Vec<u8>`, and an `Option` of any other `CacheValue`.
+///
 /// # Examples
 ///
 /// ```
@@ -115,7 +117,8 @@ pub trait CacheValue: Sized {
     /// # Errors
     ///
     /// Returns an error if the bytes are invalid, for example because a different version of your
-    /// application wrote them. The value is then recomputed.
+    /// application wrote them. The value is then recomputed. A new value is only cached if this
+    /// method accepts its bytes.
     fn from_bytes(bytes: Vec<u8>) -> Result<Self, Self::Error>;
 }
 
@@ -143,9 +146,64 @@ impl CacheValue for String {
     }
 }
 
+/// Lets you cache the fact that something doesn't exist. `None` is cached for as long as any other
+/// value.
+///
+/// `Some(value)` is encoded differently from a bare `value`, which is treated as a cache miss.
+impl<T: CacheValue> CacheValue for Option<T> {
+    type Error = Box<dyn Error + Send + Sync>;
+
+    fn to_bytes(&self) -> Result<Vec<u8>, Self::Error> {
+        match self {
+            Some(value) => Ok([SOME_PREFIX, &value.to_bytes().map_err(Into::into)?].concat()),
+            None => Ok(NONE.to_vec()),
+        }
+    }
+
+    fn from_bytes(mut bytes: Vec<u8>) -> Result<Self, Self::Error> {
+        if bytes == NONE {
+            return Ok(None);
+        }
+        if !bytes.starts_with(SOME_PREFIX) {
+            return Err("the value was not stored as an `Option`".into());
+        }
+        bytes.drain(..SOME_PREFIX.len());
+        T::from_bytes(bytes).map(Some).map_err(Into::into)
+    }
+}
+
+// A stable format. The first byte is invalid in UTF-8, so while an application is migrating a key
+// from text to an `Option`, neither version can mistake the other's values for its own.
+const NONE: &[u8] = b"\xFFnone";
+const SOME_PREFIX: &[u8] = b"\xFFsome:";
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn option_encoding_is_stable() {
+        let text = |text: &str| Some(Some(text.to_owned()));
+        for (value, bytes) in [
+            (None, &b"\xFFnone"[..]),
+            (Some(None), b"\xFFsome:\xFFnone"),
+            (text(""), b"\xFFsome:\xFFsome:"),
+            (text("1.08"), b"\xFFsome:\xFFsome:1.08"),
+        ] {
+            assert_eq!(value.to_bytes().unwrap(), bytes);
+            assert_eq!(Option::from_bytes(bytes.to_vec()).ok(), Some(value));
+        }
+    }
+
+    #[test]
+    fn options_and_bare_values_are_not_confused() {
+        for bare in [&b""[..], b"1.08", b"\0", b"\x01", b"\xFF\xD8\xFF"] {
+            Option::<Vec<u8>>::from_bytes(bare.to_vec()).unwrap_err();
+        }
+        for option in [None, Some("1.08".to_owned())] {
+            String::from_bytes(option.to_bytes().unwrap()).unwrap_err();
+        }
+    }
 
     #[test]
     fn error_message_includes_cause() {
