@@ -57,7 +57,7 @@ pub async fn order(
 
 /// Waits up to a second for the customer's lock, and holds it until the order is stored.
 pub async fn order_with_lock(redlock: Redlock, pool: PgPool, customer: i64) -> StatusCode {
-    let lock = redlock.lock(format!("customer:{customer}"));
+    let lock = redlock.lock(format!("lock:customer:{customer}"));
     let _guard = match lock.timeout(Duration::from_secs(1)).await {
         Ok(guard) => guard,
         Err(error) if error.is_contended() => return StatusCode::CONFLICT,

@@ -17,7 +17,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let mut workers = Vec::new();
     for _ in 0..tasks {
-        let lock = redlock.lock("counter").ttl(Duration::from_secs(10));
+        let lock = redlock.lock("lock:counter").ttl(Duration::from_secs(10));
         let file = file.clone();
         workers.push(tokio::spawn(async move {
             for _ in 0..times {

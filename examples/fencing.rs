@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     )?;
 
     // Fencing tokens increase monotonically, and the row stores the highest one it has seen.
-    let guard = redlock.lock("account:7").fenced().await?;
+    let guard = redlock.lock("lock:account:7").fenced().await?;
     let fence = i64::from(guard.fence());
 
     // Store the token while reading. With a plain `SELECT`, an earlier holder could still write

@@ -19,8 +19,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &BUCKETS)?
         .install_recorder()?;
 
-    // Label metrics with the part of the name before the colon, to keep cardinality low.
-    let kind = |resource: &Resource| match resource.as_str().split_once(':') {
+    // Label "lock:order:1" as "order", to keep cardinality low.
+    let kind = |resource: &Resource| match resource
+        .as_str()
+        .trim_start_matches("lock:")
+        .split_once(':')
+    {
         Some((kind, _)) => kind.to_owned(),
         None => "other".to_owned(),
     };
@@ -36,7 +40,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let mut workers = Vec::new();
     for number in 0..8 {
-        let lock = redlock.lock(format!("order:{}", number % 2));
+        let lock = redlock.lock(format!("lock:order:{}", number % 2));
         workers.push(tokio::spawn(async move {
             for _ in 0..5 {
                 let guard = lock.clone().timeout(Duration::from_secs(10)).await?;
@@ -47,7 +51,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         }));
     }
     // This lock is renewed automatically and survives the failure of one node.
-    let report = redlock.lock("report:daily").await?;
+    let report = redlock.lock("lock:report:daily").await?;
     nodes[4].crash_with_data_loss();
     tokio::time::sleep(Duration::from_millis(500)).await;
     nodes[4].restart();
@@ -57,7 +61,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     // The work is skipped, because the lock is held. The metrics count this as a failure.
     let work = async |_| println!("writing a second report");
-    redlock.lock("report:daily").try_run(work).await?;
+    redlock.lock("lock:report:daily").try_run(work).await?;
     print!("{}", prometheus.render());
     report.release().await;
     redlock.flush(Duration::from_secs(2)).await;

@@ -5,11 +5,16 @@
 use std::time::Duration;
 
 #[tokio::main]
-async fn main() -> Result<(), redlocks::Error> {
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
-    let accounts = redlock.lock_all(["account:1", "account:2"]);
-    let _guard = accounts.timeout(Duration::from_secs(5)).await?;
-    println!("moving money from one account to the other");
+    let accounts = redlock.lock_all(["lock:account:1", "lock:account:2"]);
+    let guard = accounts.timeout(Duration::from_secs(5)).await?;
+    // The task keeps the lock until the transfer is done, even if its caller is cancelled.
+    let task = tokio::spawn(async move {
+        println!("moving money from one account to the other");
+        guard.release().await;
+    });
+    task.await?;
     Ok(())
 }

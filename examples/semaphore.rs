@@ -7,7 +7,8 @@ async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
     let permit = redlock.semaphore("render", 5).acquire().await?;
-    println!("rendering with one of five permits");
+    let render = async { println!("rendering with one of five permits") };
+    permit.while_held(render).await?; // stops the work if the permit is lost
     permit.release().await;
     Ok(())
 }

@@ -9,7 +9,7 @@ async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
     match redlock
-        .lock("invoice:42")
+        .lock("lock:invoice:42")
         .timeout(Duration::from_secs(5))
         .await
     {

@@ -11,14 +11,15 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     if let Ok(lease) = env::var("LEASE") {
         let guard = redlock.adopt(&serde_json::from_str(&lease)?).await?;
-        println!("the worker holds {:?}", guard.resource());
+        let work = async { println!("the worker holds {:?}", guard.resource()) };
+        guard.while_held(work).await?; // stops the work if the lock is lost
         println!("the worker {}", guard.release().await);
         return Ok(());
     }
 
     // The lease is all that another process needs to adopt the lock. Treat it as a secret, because
     // anyone who has it can release the lock.
-    let lease = redlock.lock("video:7").await?.into_lease();
+    let lease = redlock.lock("lock:video:7").await?.into_lease();
     let status = Command::new(env::current_exe()?)
         .args(&urls)
         .env("LEASE", serde_json::to_string(&lease)?)

@@ -22,7 +22,7 @@ impl Redlock {
     /// # async fn main() -> Result<(), redlock_core::Error> {
     /// # let redlock = redlock_testkit::redlock(3);
     /// let permit = redlock.semaphore("render", 5).acquire().await?;
-    /// // At most five tasks can run this section concurrently.
+    /// permit.while_held(async { println!("one of at most five renders") }).await?;
     /// permit.release().await;
     /// # Ok(())
     /// # }
