@@ -103,6 +103,7 @@ pub(crate) enum Kind {
     NoQueue,
     NoListing,
     NoTable,
+    CustomSchema,
     HasReplicas,
     InfoDenied,
 }
@@ -162,6 +163,7 @@ impl Kind {
             | Self::NoQueue
             | Self::NoListing
             | Self::NoTable
+            | Self::CustomSchema
             | Self::HasReplicas
             | Self::InfoDenied => Severity::Note,
         }

@@ -144,13 +144,19 @@ async fn acquire_extend_and_fencing_wait_for_standby_and_fail_if_cancelled() {
 }
 
 #[tokio::test]
-async fn strict_node_stays_durable_if_synchronous_commit_is_turned_off() {
+async fn grants_stay_durable_if_synchronous_commit_is_turned_off() {
     let server = Postgres::start().unwrap();
-    let node = with_test_timeouts(config(&server.url()).strict());
-    assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
+    let strict = with_test_timeouts(config(&server.url()).strict());
+    let nodes = [open(&server.url()), strict];
+    for node in &nodes {
+        assert_eq!(acquire(node, "other", "mine").await, Vote::granted());
+    }
     require_missing_standby(&server).await;
     server.set("synchronous_commit", "off").unwrap();
-    assert_waits_and_fails(&server, node.acquire(resource("r"), &token("mine"), hour())).await;
+    let mine = token("mine");
+    for node in &nodes {
+        assert_waits_and_fails(&server, node.acquire(resource("r"), &mine, hour())).await;
+    }
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use redlocks_tests::{
     FLUSH_TIMEOUT,
     postgres::{Postgres, PostgresOptions},
     secrets::Transcript,
-    server::{Direction, Flow},
+    server::{Direction, Flow, reissue_as_version_1},
 };
 use sqlx::{
     ConnectOptions,
@@ -174,6 +174,13 @@ async fn subscribe_recovers_after_connection_refused() {
     wait_until("the connections are closed", are_closed).await;
 }
 
+/// `tokio-postgres` read this parameter as seconds before version 0.7.19.
+#[test]
+fn driver_reads_tcp_user_timeout_as_milliseconds() {
+    let config: Config = "tcp_user_timeout=5000".parse().unwrap();
+    assert_eq!(config.get_tcp_user_timeout(), Some(&Duration::from_secs(5)));
+}
+
 #[tokio::test]
 async fn tls_needs_a_trusted_certificate() {
     let server = PostgresOptions::new().tls().start().unwrap();
@@ -233,7 +240,50 @@ async fn required_tls_does_not_fall_back_to_plaintext() {
     let server = Postgres::start().unwrap();
     let node = open(&format!("{}?sslmode=require", server.url()));
     let error = node.inspect(&resource("r")).await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+    assert!(error.to_string().contains("not support TLS"), "{error}");
+}
+
+/// A server that can't fork sends an error in the old protocol's format, whatever it was asked.
+#[tokio::test]
+async fn server_that_cannot_fork_causes_a_transient_error() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        loop {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let error = b"Ecould not fork new process for connection: Cannot allocate memory\n\0";
+            socket.write_all(error).await.unwrap();
+            socket.shutdown().await.unwrap();
+            let _ = socket.read_to_end(&mut Vec::new()).await;
+        }
+    });
+    let url = |mode| format!("postgres://app@{address}/db?sslmode={mode}");
+    let pool = sqlx::PgPool::connect_lazy(&url("require")).unwrap();
+    let both_causes = "does not support TLS or temporarily cannot start a process";
+    for (node, phrase) in [
+        (open(&url("require")), both_causes),
+        (open(&url("prefer")), ""),
+        (open(&url("disable")), ""),
+        (with_test_timeouts(pool), ""),
+    ] {
+        let error = node.inspect(&resource("r")).await.unwrap_err();
+        assert!(!error.kind().is_permanent(), "{error}");
+        assert!(error.to_string().contains(phrase), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn tls_error_for_version_1_certificate_names_the_remedy() {
+    let mut server = PostgresOptions::new().tls().start().unwrap();
+    server.kill();
+    reissue_as_version_1(server.certificate().unwrap()).unwrap();
+    server.restart().unwrap();
+    let pool = sqlx::PgPool::connect_lazy(&server.url()).unwrap();
+    for node in [open(&server.url()), with_test_timeouts(pool)] {
+        let error = node.inspect(&resource("r")).await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+        assert!(error.to_string().contains("X.509 version 3"), "{error}");
+    }
 }
 
 /// Without root certificates, `prefer` accepts any certificate, so libpq would have encrypted the

@@ -364,31 +364,48 @@ async fn standby_does_not_vote_until_promoted() {
 
 #[tokio::test]
 async fn non_durable_commits_warn_and_strict_mode_rejects_them() {
-    for setting in ["synchronous_commit", "fsync"] {
-        let server = PostgresOptions::new().set(setting, "off").start().unwrap();
-        let node = open(&server.url());
-        let transcript = Transcript::default();
-        let builder = builder().node(node).observer(transcript.clone());
-        let _guard = builder.build().unwrap().lock("r").await.unwrap();
-        transcript.assert_no_secrets(&["can lose held locks in a crash"]);
+    let server = PostgresOptions::new().set("fsync", "off").start().unwrap();
+    let node = open(&server.url());
+    let transcript = Transcript::default();
+    let builder = builder().node(node).observer(transcript.clone());
+    let _guard = builder.build().unwrap().lock("r").await.unwrap();
+    transcript.assert_no_secrets(&["can lose held locks in a crash"]);
 
-        let strict = with_test_timeouts(config(&server.url()).strict());
-        let name = resource("free");
-        let mine = token("mine");
-        let error = strict.acquire(&name, &mine, hour()).await.unwrap_err();
-        assert_eq!(error.kind(), FailureKind::Misconfigured);
-        assert!(error.to_string().contains(setting), "{error}");
+    let strict = with_test_timeouts(config(&server.url()).strict());
+    let name = resource("free");
+    let mine = token("mine");
+    let error = strict.acquire(&name, &mine, hour()).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Misconfigured);
+    assert!(error.to_string().contains("fsync"), "{error}");
 
-        server.set(setting, "on").unwrap();
-        let votes = async || strict.acquire(&name, &mine, hour()).await.is_ok();
-        wait_until("the strict node votes", votes).await;
-        assert!(
-            !strict
-                .info()
-                .risks()
-                .any(|(kind, _)| kind == "non_durable_commits")
-        );
-    }
+    // This setting is harmless, because the node overrides it for its own commits.
+    server.set("synchronous_commit", "off").unwrap();
+    server.set("fsync", "on").unwrap();
+    let votes = async || strict.acquire(&name, &mine, hour()).await.is_ok();
+    wait_until("the strict node votes", votes).await;
+    assert!(
+        !strict
+            .info()
+            .risks()
+            .any(|(kind, _)| kind == "non_durable_commits")
+    );
+}
+
+#[tokio::test]
+async fn locks_and_job_marks_survive_a_crash_with_synchronous_commit_off() {
+    let options = PostgresOptions::new().set("wal_writer_delay", "10s");
+    let mut server = options.set("synchronous_commit", "off").start().unwrap();
+    let job = |url: &str| redlock(url).once("report", "today", 10 * LONG);
+    assert_eq!(
+        acquire(&open(&server.url()), "r", "mine").await,
+        Vote::granted()
+    );
+    job(&server.url()).run(async |_| ()).await.unwrap().unwrap();
+    server.kill();
+    server.restart().unwrap();
+    let vote = acquire(&open(&server.url()), "r", "theirs").await;
+    assert!(is_held_by_another(vote));
+    assert!(job(&server.url()).is_done().await.unwrap());
 }
 
 /// Acquires and extensions commit durably, even after a release on the same connection. Releases

@@ -1,5 +1,7 @@
 //! Verifies how the lock table is created, named, versioned and swept on a real PostgreSQL server.
 
+use std::collections::BTreeSet;
+
 use futures::future::join_all;
 use redlock_testkit::NodeExt;
 use redlocks::{
@@ -225,6 +227,32 @@ async fn each_schema_and_table_has_its_own_locks() {
         let sql = format!(r#"SELECT convert_from(token, 'UTF8') FROM "{schema}"."{table}""#);
         assert_eq!(server.sql(&sql).unwrap(), table);
     }
+}
+
+/// PostgreSQL rejects a `FROM` clause in which the table has the same name as an alias.
+#[test]
+fn table_named_like_an_alias_in_the_setup_sql_works_or_is_refused_up_front() {
+    let server = Postgres::start().unwrap();
+    let sql = open(&server.url()).setup_sql();
+    let alias = |rest: &str| {
+        let mut words = rest.split(|c: char| !c.is_ascii_lowercase() && c != '_');
+        words
+            .next()
+            .filter(|word| !word.is_empty())
+            .map(str::to_owned)
+    };
+    let aliases: BTreeSet<_> = sql.split(" AS ").skip(1).filter_map(alias).collect();
+    let mut refused = Vec::new();
+    for alias in aliases {
+        match PostgresNode::new(config(&server.url()).table(&alias)) {
+            Ok(node) => drop(server.sql(&node.setup_sql()).expect(&alias)),
+            Err(error) => {
+                assert!(error.to_string().contains("choose another name"), "{error}");
+                refused.push(alias);
+            }
+        }
+    }
+    assert_eq!(refused, ["description", "moment", "state"]);
 }
 
 #[tokio::test]

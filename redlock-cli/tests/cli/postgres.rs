@@ -36,7 +36,7 @@ fn fresh_server_passes_strict_mode_without_quarantine() {
 
 #[test]
 fn non_durable_commits_are_a_risk_that_strict_mode_rejects() {
-    let options = PostgresOptions::new().set("synchronous_commit", "off");
+    let options = PostgresOptions::new().set("fsync", "off");
     let server = options.start().unwrap();
     let url = &server.url();
     assert_contains(
@@ -46,8 +46,22 @@ fn non_durable_commits_are_a_risk_that_strict_mode_rejects() {
     let strict = run(url, &["doctor", "--strict"], 1);
     assert_contains(&strict.stdout, "problem [rejected]");
     let rejected = run(url, &["lock", "a", "10m", "--strict"], 3);
-    assert_contains(&rejected.stderr, "synchronous_commit");
+    assert_contains(&rejected.stderr, "fsync");
     run(url, &["lock", "a", "10m"], 0);
+}
+
+/// Prisma's URLs end in `?schema=public`, which also selects the schema for the locks.
+#[test]
+fn doctor_points_out_a_schema_other_than_the_default() {
+    let server = Postgres::start().unwrap();
+    let doctor = |query| run(&(server.url() + query), &["doctor"], 0).stdout;
+    assert_contains(
+        &doctor("?schema=public&connection_limit=5"),
+        "note [custom-schema]: locks are stored in the schema \"public\"",
+    );
+    for query in ["", "?schema=redlocks"] {
+        assert!(!doctor(query).contains("custom-schema"));
+    }
 }
 
 #[test]
