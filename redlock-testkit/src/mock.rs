@@ -3,7 +3,7 @@
 // The generated code is not linted.
 #![allow(missing_docs, clippy::all, unnameable_types, unreachable_pub)]
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
@@ -86,6 +86,10 @@ impl LockNode for MockLockNode {
 
     /// A mock has no connection.
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
+        None
+    }
+
+    fn restarts(&self) -> Option<BoxStream<'static, Duration>> {
         None
     }
 

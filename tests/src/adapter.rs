@@ -23,6 +23,7 @@ use redlocks::{
     adapter::{Connection, FromUrl, Node, NodeUrl, ServerUrl, UrlError},
     fred::FredConnection,
     redis_rs::RedisConnection,
+    settings::RestartPolicy,
 };
 
 pub use self::any_connection::{AnyConnection, AnyNode, any_node};
@@ -116,10 +117,11 @@ impl Adapter {
 
     fn connect_to(self, url: &NodeUrl) -> Result<AnyNode, UrlError> {
         install_crypto_provider();
-        Ok(match self {
+        let node = match self {
             Self::RedisRs(_) => any_node(RedisConnection::connector(url)?),
             Self::Fred(_) => any_node(FredConnection::connector(url)?),
-        })
+        };
+        Ok(node.with_url_settings(url.settings()))
     }
 }
 
@@ -156,10 +158,13 @@ fn address(url: &str) -> &str {
         .unwrap()
 }
 
-/// Sets the node's connect and response timeouts to [`TEST_TIMEOUT`].
+/// Sets the node's connect and response timeouts to [`TEST_TIMEOUT`], and skips the pause that a new
+/// server would cause.
 pub fn with_test_timeouts<C: Connection>(node: Node<C>) -> Node<C> {
     node.connect_timeout(TEST_TIMEOUT)
         .response_timeout(TEST_TIMEOUT)
+        .restart_policy(RestartPolicy::Trust)
+        .unwrap()
 }
 
 /// Installs ring as the crypto provider, since rustls can't pick one when all features are enabled.

@@ -31,6 +31,8 @@ pub struct Report {
     pub(crate) first_ticket: Option<u64>,
     /// The client that had the lock when an attempt was refused.
     pub(crate) holder: Option<Holder>,
+    /// A node that was holding back its grants when the call timed out, and its reason.
+    pub(crate) paused: Option<(usize, &'static str)>,
     /// Built lazily, because the report for a successful release is rarely read.
     nodes: OnceLock<Vec<NodeResult<NodeResponse>>>,
 }
@@ -66,6 +68,7 @@ impl Report {
             last_ticket: 0,
             first_ticket: None,
             holder: None,
+            paused: None,
             nodes: OnceLock::new(),
         }
     }
@@ -158,6 +161,9 @@ impl fmt::Debug for Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write_responses(f)?;
+        if let Some((node, reason)) = self.paused {
+            write!(f, "; {} {reason}", self.labels[node])?;
+        }
         if let Action::Read = self.action {
             write!(
                 f,

@@ -1,6 +1,6 @@
 //! Hash slot calculation and master discovery for Redis Cluster.
 
-use std::{collections::BTreeMap, sync::LazyLock};
+use std::{collections::BTreeMap, ops::RangeInclusive, sync::LazyLock};
 
 use redlock_core::hash_tag;
 
@@ -21,13 +21,46 @@ pub(crate) fn slots_command() -> Command<'static> {
     Command::new("CLUSTER").arg("SLOTS")
 }
 
-/// Parses the reply to [`slots_command`], mapping each master to one of its hash slots.
-pub(crate) fn parse_masters(reply: Value) -> Result<BTreeMap<Address, u16>, ClientError> {
+/// The hash slots that a master owns. Never empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Slots(Vec<RangeInclusive<u16>>);
+
+impl Slots {
+    pub(crate) fn all() -> Self {
+        Self::from_iter([0..=SLOT_COUNT - 1])
+    }
+
+    pub(crate) fn contains(&self, slot: u16) -> bool {
+        self.0.iter().any(|range| range.contains(&slot))
+    }
+
+    /// Returns one of the slots.
+    pub(crate) fn any(&self) -> u16 {
+        self.0.last().map_or(0, |range| *range.start())
+    }
+}
+
+impl FromIterator<RangeInclusive<u16>> for Slots {
+    /// Sorts the ranges, because servers may list them in any order.
+    fn from_iter<I: IntoIterator<Item = RangeInclusive<u16>>>(ranges: I) -> Self {
+        let mut ranges = Vec::from_iter(ranges);
+        ranges.sort_by_key(|range| *range.start());
+        Self(ranges)
+    }
+}
+
+/// Parses the reply to [`slots_command`], mapping each master to its hash slots.
+pub(crate) fn parse_masters(reply: Value) -> Result<BTreeMap<Address, Slots>, ClientError> {
     let ranges = reply
         .into_array()
         .ok_or_else(ClientError::unexpected_reply)?;
-    let masters: Option<_> = ranges.into_iter().map(parse_master).collect();
-    masters.ok_or_else(ClientError::unexpected_reply)
+    let mut masters = BTreeMap::<_, Vec<_>>::new();
+    for range in ranges {
+        let (address, range) = parse_master(range).ok_or_else(ClientError::unexpected_reply)?;
+        masters.entry(address).or_default().push(range);
+    }
+    let with_slots = |(address, ranges)| (address, Slots::from_iter(ranges));
+    Ok(masters.into_iter().map(with_slots).collect())
 }
 
 /// Appends a hash tag that places `name` in `slot`. The name must not contain braces.
@@ -41,15 +74,16 @@ pub(crate) fn hash_slot(key: &str) -> u16 {
     crc16(hash_tag(key).unwrap_or(key).as_bytes()) % SLOT_COUNT
 }
 
-/// Extracts the master and the first hash slot from a `CLUSTER SLOTS` entry:
+/// Extracts the master and its hash slots from a `CLUSTER SLOTS` entry:
 /// `[first slot, last slot, master, replicas...]`.
-fn parse_master(range: Value) -> Option<(Address, u16)> {
+fn parse_master(range: Value) -> Option<(Address, RangeInclusive<u16>)> {
     let mut range = range.into_array()?.into_iter();
-    let Value::Int(slot) = range.next()? else {
-        return None;
+    let mut slot = || match range.next()? {
+        Value::Int(slot) => u16::try_from(slot).ok().filter(|slot| *slot < SLOT_COUNT),
+        _ => None,
     };
-    let slot = u16::try_from(slot).ok().filter(|slot| *slot < SLOT_COUNT)?;
-    let mut master = range.nth(1)?.into_array()?.into_iter();
+    let slots = slot()?..=slot()?;
+    let mut master = range.next()?.into_array()?.into_iter();
     let host = match master.next()? {
         Value::Nil => String::new(),
         host => host.into_text()?,
@@ -58,7 +92,7 @@ fn parse_master(range: Value) -> Option<(Address, u16)> {
         return None;
     };
     let port = u16::try_from(port).ok()?;
-    Some((Address { host, port }, slot))
+    Some((Address { host, port }, slots))
 }
 
 /// Returns four characters in the range `@` to `O` that hash to `slot`. A test verifies that every

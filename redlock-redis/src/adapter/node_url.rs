@@ -4,7 +4,7 @@ use std::collections::{HashMap, hash_map::Entry};
 
 use url::Url;
 
-use super::{ServerUrl, UrlError, UrlProblem};
+use super::{ServerUrl, UrlError, UrlProblem, UrlSettings};
 
 /// A parsed URL for a standalone server, a Redis Cluster or a Sentinel-managed master.
 ///
@@ -19,6 +19,7 @@ use super::{ServerUrl, UrlError, UrlProblem};
 ///
 /// * Replace `redis` with `rediss` to enable TLS. With Sentinel, this applies to both the sentinels
 ///   and the master.
+/// * All topologies accept the [parameters of a standalone server](ServerUrl).
 /// * The `node` parameter adds another cluster member or sentinel, and may be repeated.
 /// * In a Sentinel URL, the username, password and database apply to the master. If the sentinels
 ///   require authentication, add `sentinelUsername` and `sentinelPassword`.
@@ -93,6 +94,16 @@ impl NodeUrl {
             _ => ServerUrl::parse(text).map(Self::Server),
         }
     }
+
+    /// Returns the settings for the node itself. Only public for use by this project's adapters.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn settings(&self) -> UrlSettings {
+        match self {
+            Self::Server(url) | Self::Sentinel(SentinelUrl { master: url, .. }) => url.settings,
+            Self::Cluster(urls) => urls.first().map(|url| url.settings).unwrap_or_default(),
+        }
+    }
 }
 
 /// The components of a cluster or Sentinel URL.
@@ -128,8 +139,10 @@ impl TopologyUrl {
             }
         }
         url.set_query(None);
-        url.query_pairs_mut()
-            .extend_pairs(parameters.remove_entry("protocol"));
+        for name in ["protocol"].into_iter().chain(UrlSettings::PARAMETERS) {
+            url.query_pairs_mut()
+                .extend_pairs(parameters.remove_entry(name));
+        }
         let first = ServerUrl::parse_with_port(url.as_str(), default_port)?;
         let mut others = Vec::new();
         for node in nodes {

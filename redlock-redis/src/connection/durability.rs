@@ -45,7 +45,10 @@ impl Durability {
     /// Requires the server and `replicas` replicas to write the grant to disk within the given
     /// time, using `WAITAOF`.
     ///
-    /// The server must be running Valkey or at least Redis 7.2, with `appendonly yes`.
+    /// The server must be running Valkey or at least Redis 7.2, with `appendonly yes` and
+    /// `appendfsync always`. With any other setting, a server may confirm writes that it hasn't
+    /// synced, so the node rejects it. Checking this requires the `+info` and `+config|get`
+    /// permissions. The replicas need the same settings, which the node can't check.
     #[must_use]
     pub const fn persisted(replicas: u32, timeout: Duration) -> Self {
         Self {
@@ -53,6 +56,10 @@ impl Durability {
             medium: Medium::Disk,
             timeout,
         }
+    }
+
+    pub(crate) fn requires_disk(self) -> bool {
+        self.medium == Medium::Disk
     }
 
     /// Builds the command that waits for the last write to become durable.

@@ -29,6 +29,7 @@ mod parked_waiters;
 mod races;
 mod renewal;
 mod resets;
+mod restarts;
 mod run;
 mod runtimes;
 mod slow_backend;

@@ -9,6 +9,7 @@
 //!
 //! If every kind of connection must recover from the fault, add it to `redlocks_tests::outages`.
 
+mod head_start;
 mod idle;
 mod lagging_replica;
 mod no_persistence;

@@ -5,6 +5,7 @@ mod blocking;
 mod caching;
 mod fairness;
 mod fencing;
+mod head_start;
 mod history;
 mod interop;
 mod keys;

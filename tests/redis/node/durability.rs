@@ -10,7 +10,7 @@ use redlocks_tests::{
     Adapter,
     adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
-    server::Server,
+    server::{Options, Server},
 };
 
 use crate::support::{HOUR, exists, resource, token, ttl};
@@ -114,22 +114,31 @@ async fn refusal_does_not_require_replication(adapter: Adapter) {
     assert!(matches!(vote, Vote::Refused(_)));
 }
 
-each_adapter!(persisted_durability_fails_without_aof);
-async fn persisted_durability_fails_without_aof(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let timeout = Duration::from_millis(200);
-    let node = adapter
-        .node(&server)
-        .durable(Durability::persisted(0, timeout))
-        .unwrap();
-    let name = resource("r");
-    let mine = token("mine");
-    // Either the server doesn't support `WAITAOF`, or it rejects it because AOF is disabled.
-    let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-    assert_eq!(error.delivery(), Delivery::Unknown);
-    assert!(
-        [FailureKind::Unsupported, FailureKind::Rejected].contains(&error.kind()),
-        "{error}"
-    );
-    assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
+each_adapter!(persisted_durability_requires_syncing_every_write);
+async fn persisted_durability_requires_syncing_every_write(adapter: Adapter) {
+    let synced = || Options::new().persistent();
+    let hidden = synced().args(["--rename-command", "config", "other"]);
+    let every_second = synced().args(["--appendfsync", "everysec"]);
+    let persisted = |server| {
+        let durability = Durability::persisted(0, TEST_TIMEOUT / 2);
+        adapter.node(server).durable(durability).unwrap()
+    };
+    let cases = [
+        (Options::new(), "appendonly yes"),
+        (every_second, "appendfsync always"),
+        (hidden, "allow +config|get"),
+    ];
+    let cases = cases.map(|(options, remedy)| (options.start().unwrap(), remedy));
+    for (server, remedy) in &cases {
+        let node = persisted(server);
+        let acquired = node
+            .acquire(&resource("r"), &token("mine"), ttl(HOUR))
+            .await;
+        let error = acquired.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+        assert!(error.to_string().contains(remedy), "{error}");
+        assert!(!exists(server, "r"));
+    }
+    let server = synced().start().unwrap();
+    persisted(&server).check().await.unwrap();
 }

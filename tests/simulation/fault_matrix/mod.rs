@@ -57,6 +57,11 @@ fn all_nodes_restart() {
 }
 
 #[test]
+fn servers_restart_empty() {
+    assert_tolerates(Event::EmptyRestart);
+}
+
+#[test]
 fn rolling_process_restart() {
     assert_tolerates(Event::Replacement);
 }

@@ -37,6 +37,8 @@ pub(super) enum Event {
     RoundTripRises,
     /// All nodes go down for 10 to 30 s but keep their data.
     Restart,
+    /// Some or all nodes lose their data and restart within 3 s.
+    EmptyRestart,
     /// A rolling restart: each process in turn is stopped, gracefully or not, and replaced.
     Replacement,
 }
@@ -187,7 +189,9 @@ impl Trial {
                 && state.down_at.is_some_and(|down| {
                     before_mark(down) && finished < down.saturating_add(ttl + 3 * SECOND)
                 });
-            if !has_died && !was_cut_off {
+            // The completion mark and the lock are both gone.
+            let was_forgotten = self.event() == Some(Event::EmptyRestart);
+            if !has_died && !was_cut_off && !was_forgotten {
                 self.recorder
                     .fail(Kind::JobRanTwice, format!("round {round} completed twice"));
             }
@@ -254,6 +258,18 @@ impl Trial {
                     random.between(10 * SECOND, 30 * SECOND),
                 );
             }
+            Event::EmptyRestart => {
+                self.recorder.allow_data_loss();
+                let nodes = self.fleet.nodes();
+                let time = random.between(MS, 3 * SECOND);
+                let end = sim.now().saturating_add(time);
+                self.state().free_since = end;
+                for node in &nodes[index(random, nodes.len())..] {
+                    let node = node.clone();
+                    node.crash_with_data_loss();
+                    sim.at(end, move || node.restart());
+                }
+            }
             Event::Replacement => {
                 let first = index(random, PROCESSES);
                 for turn in 0..PROCESSES {
@@ -303,10 +319,13 @@ impl Trial {
     fn assert_expected_error(&self, error: &Error) {
         self.state().has_failed_calls = true;
         let is_expected = match (error, self.event()) {
-            (Error::Lost { .. }, Some(Event::Restart)) => self.may_lose_locks(),
-            (Error::Unavailable(_), Some(Event::LongStall | Event::Restart)) => {
-                self.usage == Usage::Trying
+            (Error::Lost { .. }, Some(Event::Restart | Event::EmptyRestart)) => {
+                self.may_lose_locks()
             }
+            (
+                Error::Unavailable(_),
+                Some(Event::LongStall | Event::Restart | Event::EmptyRestart),
+            ) => self.usage == Usage::Trying,
             _ => false,
         };
         if !is_expected {
@@ -398,7 +417,7 @@ impl Trial {
     fn may_lose_locks(&self) -> bool {
         match self.event() {
             Some(Event::Restart) => !self.usage.is_job(),
-            event => event == Some(Event::Replacement),
+            event => matches!(event, Some(Event::EmptyRestart | Event::Replacement)),
         }
     }
 
@@ -465,7 +484,8 @@ impl Drop for CriticalSection<'_> {
         let Self(trial, process) = self;
         let mut state = trial.state();
         state.free_since = state.free_since.max(trial.fleet.sim.now());
-        let may_stop = trial.event() == Some(Event::Restart) && trial.may_lose_locks();
+        let may_stop = matches!(trial.event(), Some(Event::Restart | Event::EmptyRestart))
+            && trial.may_lose_locks();
         if state.working.remove(process) && !may_stop {
             trial
                 .recorder

@@ -1,6 +1,6 @@
 //! A link wrapper that lets tests intercept a client's requests.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
@@ -81,7 +81,11 @@ impl<I: Interceptor> LockNode for Intercepted<I> {
     }
 
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
-        None
+        self.link.connect()
+    }
+
+    fn restarts(&self) -> Option<BoxStream<'static, Duration>> {
+        self.link.restarts()
     }
 
     fn backup(&self) -> Option<Arc<dyn LockNode>> {

@@ -17,9 +17,10 @@ pub type AnyNode = Node<AnyConnection>;
 
 /// Creates a node from anything that `RedisNode::new` or `FredNode::new` accepts.
 pub fn any_node<C: Connection + Into<AnyConnection>>(client: impl IntoConnector<C>) -> AnyNode {
+    let settings = client.url_settings();
     let connector = AnyConnector(client.into_connector().unwrap());
     let connector: SharedConnector<AnyConnection> = Arc::new(connector);
-    Node::new(connector).unwrap()
+    Node::new(connector).unwrap().with_url_settings(settings)
 }
 
 /// A connection from either client library.
@@ -95,6 +96,10 @@ impl<C: Connection + Into<AnyConnection>> Connector<AnyConnection> for AnyConnec
 
     fn is_borrowed(&self) -> bool {
         self.0.is_borrowed()
+    }
+
+    fn pinned_database(&self) -> Option<i64> {
+        self.0.pinned_database()
     }
 
     fn backup(&self) -> Option<SharedConnector<AnyConnection>> {

@@ -289,6 +289,10 @@ impl LockNode for Node {
         None
     }
 
+    fn restarts(&self) -> Option<BoxStream<'static, Duration>> {
+        None
+    }
+
     fn backup(&self) -> Option<Arc<dyn LockNode>> {
         None
     }

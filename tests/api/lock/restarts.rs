@@ -1,0 +1,149 @@
+//! Verifies the default restart policy against in-memory nodes, in virtual time.
+
+use redlock_testkit::{Fault, RequestKind};
+use redlocks::{Guard, LossReason, Renewal, settings::RestartPolicy};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::support::{MS, Nodes, SECOND};
+
+fn restart_empty(nodes: &Nodes, index: usize) {
+    nodes.memory(index).crash_with_data_loss();
+    nodes.memory(index).restart();
+}
+
+async fn assert_lost_promptly(guard: &Guard) {
+    let reason = timeout(10 * MS, guard.lost()).await;
+    assert_eq!(reason, Ok(LossReason::QuorumLost));
+}
+
+#[tokio::test(start_paused = true)]
+async fn holder_learns_of_loss_a_second_before_the_next_grant() {
+    for renewal in [Renewal::default(), Renewal::off()] {
+        let nodes = Nodes::new(1);
+        let guard = nodes.redlock().lock("r").renewal(renewal).await.unwrap();
+        sleep(SECOND).await;
+        restart_empty(&nodes, 0);
+        let restarted = Instant::now();
+        let next = nodes.redlock().lock("r").try_acquire();
+        let next = tokio::spawn(next);
+        sleep(10 * MS).await;
+        assert!(!guard.is_valid());
+        assert!(next.await.unwrap().unwrap().is_some());
+        assert_eq!(restarted.elapsed(), RestartPolicy::HEAD_START);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn check_does_not_prolong_a_lock_without_renewal() {
+    let nodes = Nodes::new(1);
+    let lock = nodes.redlock().lock("r").ttl(10 * SECOND);
+    let guard = lock.renewal(Renewal::off()).await.unwrap();
+    let expiry = guard.lease().valid_until();
+    sleep(5 * SECOND).await;
+    nodes.memory(0).crash();
+    nodes.memory(0).restart();
+    sleep(4 * SECOND).await;
+    assert_eq!(nodes.memory(0).calls().extend, 1);
+    assert!(guard.is_valid());
+    assert_eq!(guard.lease().valid_until(), expiry);
+    assert!(nodes.memory(0).keys()[0].remaining <= SECOND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_check_of_a_lock_without_renewal_is_retried() {
+    let nodes = Nodes::new(1);
+    let lock = nodes.redlock().lock("r").renewal(Renewal::off());
+    let guard = lock.await.unwrap();
+    sleep(SECOND).await;
+    nodes.0[0].set_rule(|_, _| Fault::DropRequest);
+    restart_empty(&nodes, 0);
+    sleep(10 * MS).await;
+    assert!(guard.is_valid());
+    nodes.0[0].set_rule(|_, _| Fault::None);
+    let reason = timeout(RestartPolicy::HEAD_START, guard.lost()).await;
+    assert_eq!(reason, Ok(LossReason::QuorumLost));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_granted_before_a_restart_is_checked_when_its_reply_arrives() {
+    let nodes = Nodes::new(1);
+    let redlock = nodes.redlock();
+    // This lock makes the client handle the restart while the other is still being acquired.
+    let _other = redlock.lock("other").await.unwrap();
+    nodes.0[0].set_rule(|kind, _| match kind {
+        RequestKind::Acquire => Fault::DelayReply(200 * MS),
+        _ => Fault::None,
+    });
+    let acquire = tokio::spawn(redlock.lock("r").into_future());
+    sleep(100 * MS).await;
+    restart_empty(&nodes, 0);
+    assert_lost_promptly(&acquire.await.unwrap().unwrap()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_acquired_after_a_restart_is_not_checked() {
+    let nodes = Nodes::new(1);
+    restart_empty(&nodes, 0);
+    let _guard = nodes.redlock().lock("r").await.unwrap();
+    sleep(SECOND).await;
+    assert_eq!(nodes.memory(0).calls().extend, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_of_one_of_three_nodes_delays_nothing_and_loses_nothing() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let held = redlock.lock("held").await.unwrap();
+    sleep(SECOND).await;
+    restart_empty(&nodes, 0);
+    let restarted = Instant::now();
+    let _guard = redlock.lock("r").await.unwrap();
+    assert_eq!(restarted.elapsed().as_millis(), 0);
+    sleep(10 * MS).await;
+    assert!(held.is_valid());
+    assert_eq!(nodes.memory(0).keys().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_during_the_pause_explains_it_for_every_recipe() {
+    let nodes = Nodes::new(1);
+    restart_empty(&nodes, 0);
+    let redlock = nodes.redlock();
+    let limit = 100 * MS;
+    let errors = [
+        redlock.lock("r").timeout(limit).await.unwrap_err(),
+        redlock
+            .lock_all(["a", "b"])
+            .timeout(limit)
+            .await
+            .unwrap_err(),
+        redlock
+            .semaphore("s", 2)
+            .timeout(limit)
+            .acquire()
+            .await
+            .unwrap_err(),
+        redlock
+            .rw_lock("w")
+            .timeout(limit)
+            .read()
+            .await
+            .unwrap_err(),
+        redlock
+            .rw_lock("w")
+            .timeout(limit)
+            .write()
+            .await
+            .unwrap_err(),
+        redlock
+            .lock("e")
+            .timeout(limit)
+            .reentrant()
+            .acquire()
+            .await
+            .unwrap_err(),
+    ];
+    for error in errors {
+        assert!(error.to_string().contains("has just restarted"), "{error}");
+    }
+}

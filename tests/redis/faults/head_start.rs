@@ -1,0 +1,196 @@
+//! Verifies what the default restart policy costs, and when it stays out of the way, using real
+//! Redis servers. `locks::head_start` covers mutual exclusion.
+
+use std::time::{Duration, Instant};
+
+use futures::future::try_join_all;
+use redlocks::{
+    Guard, Redlock,
+    node::LockNode,
+    redis_rs::{
+        RedisNode,
+        redis::{Client, aio::ConnectionManager},
+    },
+    settings::RestartPolicy,
+};
+use redlocks_tests::{
+    Adapter,
+    adapter::AnyNode,
+    each_adapter,
+    server::{Options, Proxy, Server},
+    timeouts::{self, HOUR, MS, wait_until},
+};
+use tokio::time::sleep;
+
+use crate::support::ttl;
+
+fn with_head_start(node: AnyNode) -> AnyNode {
+    node.restart_policy(RestartPolicy::HeadStart).unwrap()
+}
+
+fn client(node: impl LockNode) -> Redlock {
+    timeouts::builder().node(node).build().unwrap()
+}
+
+/// Waits until the lock is renewed. With a TTL of an hour, only a restart causes that.
+async fn wait_for_check(guard: &Guard) {
+    let expiry = guard.lease().valid_until();
+    let is_checked = async || {
+        guard.check().unwrap();
+        guard.lease().valid_until() > expiry
+    };
+    wait_until("the holder checks its lock", is_checked).await;
+}
+
+each_adapter!(try_acquire_and_check_succeed_on_a_new_server);
+async fn try_acquire_and_check_succeed_on_a_new_server(adapter: Adapter) {
+    let started = Instant::now();
+    let server = Server::start().unwrap();
+    let [trying, checking] = [(); 2].map(|()| client(with_head_start(adapter.node(&server))));
+    let (guard, report) = tokio::join!(trying.lock("r").try_acquire(), checking.check());
+    assert!(guard.unwrap().is_some());
+    assert_eq!(report.unwrap().granted(), 1);
+    assert!(started.elapsed() >= RestartPolicy::HEAD_START);
+}
+
+each_adapter!(timeout_during_the_pause_names_the_cause_and_the_opt_out);
+async fn timeout_during_the_pause_names_the_cause_and_the_opt_out(adapter: Adapter) {
+    let mut server = Server::start().unwrap();
+    let node = with_head_start(adapter.node(&server));
+    node.check().await.unwrap();
+    server.restart().unwrap();
+    let old = node.info().server_id();
+    let has_reconnected = async || node.check().await.is_ok() && node.info().server_id() != old;
+    wait_until("the node reconnects", has_reconnected).await;
+    // Stop the clock, so that the pause outlasts the call on any machine.
+    tokio::time::pause();
+    let error = client(node).lock("r").timeout(MS).await.unwrap_err();
+    let message = error.to_string();
+    assert!(error.is_transient(), "{message}");
+    assert!(message.contains("has just started"), "{message}");
+    assert!(message.contains("restart_policy=trust"), "{message}");
+}
+
+each_adapter!(trust_strict_mode_and_quarantine_skip_the_head_start);
+async fn trust_strict_mode_and_quarantine_skip_the_head_start(adapter: Adapter) {
+    let server = Options::new().persistent().start().unwrap();
+    let open = |query| adapter.try_open(&(server.url() + query)).unwrap();
+    assert!(open("").restarts().is_some());
+    let quarantine = RestartPolicy::Quarantine { max_ttl: ttl(1000) };
+    for node in [
+        open("?restart_policy=trust"),
+        open("").restart_policy(RestartPolicy::Trust).unwrap(),
+        open("").restart_policy(quarantine).unwrap(),
+        open("").strict(),
+    ] {
+        assert!(node.restarts().is_none());
+        let _ = node.check().await;
+        tokio::time::pause();
+        assert!(node.connect().is_none_or(is_immediate));
+        tokio::time::resume();
+    }
+}
+
+/// Returns `true` if connecting takes no timer. It may yield a few times.
+fn is_immediate(connect: impl Future) -> bool {
+    let mut connect = std::pin::pin!(connect);
+    let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+    (0..20).any(|_| connect.as_mut().poll(&mut context).is_ready())
+}
+
+each_adapter!(persistent_server_keeps_its_locks_through_a_restart);
+async fn persistent_server_keeps_its_locks_through_a_restart(adapter: Adapter) {
+    let mut server = Options::new().persistent().start().unwrap();
+    let redlock = client(with_head_start(adapter.node(&server)));
+    let guard = redlock.lock("r").await.unwrap();
+    server.restart().unwrap();
+    wait_for_check(&guard).await;
+    assert!(redlock.is_locked("r").await.unwrap());
+}
+
+each_adapter!(reset_connection_causes_no_pause_and_no_loss);
+async fn reset_connection_causes_no_pause_and_no_loss(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = Proxy::start(&server).unwrap();
+    let node = with_head_start(adapter.open(&proxy.url()));
+    let redlock = client(node.clone());
+    let guard = redlock.lock("r").await.unwrap();
+    let before = server.calls("info").unwrap();
+    proxy.cut();
+    // Each count sends an `INFO` of its own, and a handshake sends four.
+    let mut counts = 0;
+    wait_until("the holder reconnects by itself", async || {
+        counts += 1;
+        server.calls("info").unwrap() >= before + counts + 4
+    })
+    .await;
+    node.check().await.unwrap();
+    assert!(node.connect().is_none_or(is_immediate));
+    guard.extend(HOUR).await.unwrap();
+}
+
+each_adapter!(holder_sends_nothing_on_a_healthy_dedicated_connection);
+async fn holder_sends_nothing_on_a_healthy_dedicated_connection(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = Proxy::start(&server).unwrap();
+    let node = with_head_start(adapter.open(&proxy.url()));
+    // An explicit runtime turns off the renewal thread, which connects if this one is starved.
+    let builder = timeouts::builder().runtime(redlocks::runtime::TokioRuntime::new());
+    let _guard = builder.node(node).build().unwrap().lock("r").await.unwrap();
+    let before = proxy.traffic();
+    sleep(1000 * MS).await;
+    assert_eq!(proxy.traffic(), before);
+}
+
+#[tokio::test]
+async fn borrowed_connection_gets_a_few_probes_per_second() {
+    let server = Server::start().unwrap();
+    let manager = ConnectionManager::new(Client::open(server.url()).unwrap());
+    let redlock = client(RedisNode::new(manager.await.unwrap()).unwrap());
+    let _held = redlock.lock("held").await.unwrap();
+    let started = Instant::now();
+    let before = server.calls("info").unwrap();
+    for round in 0..4 {
+        sleep(250 * MS).await;
+        let locks = (0..100).map(|n| redlock.lock(format!("{round}:{n}")).into_future());
+        try_join_all(locks).await.unwrap();
+    }
+    // The first count was an `INFO` too.
+    let probes = server.calls("info").unwrap() - before - 1;
+    let limit = 2 + started.elapsed().as_millis() / 100;
+    assert!((1..=limit).contains(&probes.into()), "{probes} probes");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn holder_backs_off_after_a_long_outage() {
+    let mut server = Server::start().unwrap();
+    let node = with_head_start(Adapter::REDIS_RS.node(&server));
+    let builder = timeouts::builder().runtime(redlocks::runtime::TokioRuntime::new());
+    let guard = builder.node(node).build().unwrap().lock("r").await.unwrap();
+    server.kill();
+    // Accept each attempt, in order to count it, and close it immediately.
+    let listener = tokio::net::TcpListener::bind(("127.0.0.1", server.port()));
+    let listener = listener.await.unwrap();
+    let count_attempts = async |duration| {
+        let mut attempts = 0;
+        let accept = async {
+            while listener.accept().await.is_ok() {
+                attempts += 1;
+            }
+        };
+        let _ = tokio::time::timeout(duration, accept).await;
+        attempts
+    };
+    assert!(count_attempts(Duration::from_secs(11)).await > 0);
+    let started = Instant::now();
+    let attempts = count_attempts(Duration::from_secs(3)).await;
+    let limit = 2 + started.elapsed().as_millis() / 500;
+    assert!(attempts <= limit, "{attempts} attempts");
+
+    drop(listener);
+    server.restart().unwrap();
+    tokio::time::timeout(timeouts::LONG, guard.lost())
+        .await
+        .unwrap();
+}
