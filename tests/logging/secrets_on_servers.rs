@@ -78,6 +78,9 @@ async fn successful_calls_and_warnings_leak_no_secret<C: FromUrl>() {
     let server = with_password().args(evicting).start().unwrap();
     let scanner = LeakScanner::start();
     scanner.exercise_url::<C>(&server.url()).await;
+    scanner.assert_no_leaks(&["allow_eviction"]);
+    let allowing = open::<C>(&server.url()).allow_eviction();
+    scanner.exercise_node(allowing).await;
     scanner.assert_no_leaks(&["Acquired {", "Released {", "noeviction"]);
     scanner
         .exercise_node(open::<C>(&server.url()).strict())

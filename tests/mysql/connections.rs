@@ -65,7 +65,7 @@ fn tls_mode_that_would_ignore_the_ca_is_rejected() {
 async fn tls_works_with_an_ipv6_address() {
     let server = MySqlOptions::new().tls().start().unwrap();
     // Unlike `::1`, this address also exists in a container without an IPv6 network.
-    let host = "[::ffff:7f00:1]";
+    let host = "[::ffff:127.0.0.1]";
     let node = open(&create_user(&server, "ALL").replace("127.0.0.1", host));
     assert_eq!(acquire(&node, "r", "mine").await.unwrap(), Vote::granted());
     assert!(node.label().starts_with(host), "{}", node.label());

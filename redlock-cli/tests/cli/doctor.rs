@@ -131,11 +131,12 @@ fn unsafe_server_settings_are_reported() {
     let expected = vec![
         ("appendfsync".to_owned(), Some(0)),
         ("eviction".to_owned(), Some(1)),
+        ("rejected".to_owned(), Some(1)),
     ];
-    assert_eq!(run_doctor(&cli, &[]), (Some(0), expected.clone()));
+    assert_eq!(run_doctor(&cli, &[]), (Some(1), expected.clone()));
     set(0, "appendfsync", "always");
     set(0, "no-appendfsync-on-rewrite", "yes");
-    assert_eq!(run_doctor(&cli, &[]), (Some(0), expected));
+    assert_eq!(run_doctor(&cli, &[]), (Some(1), expected));
     set(0, "no-appendfsync-on-rewrite", "no");
     set(1, "maxmemory", "0");
     cli.servers[2].make_read_only().unwrap();
@@ -154,8 +155,9 @@ fn unsafe_server_settings_are_reported() {
 }
 
 #[test]
-fn eviction_is_rejected_only_in_strict_mode() {
+fn evicting_servers_grant_no_locks_unless_allowed() {
     let cli = start_healthy();
+    let token = cli.lock("held", "60s");
     for server in cli.servers.iter() {
         server
             .cmd::<()>(&["CONFIG", "SET", "maxmemory", "1gb"])
@@ -164,16 +166,27 @@ fn eviction_is_rejected_only_in_strict_mode() {
             .cmd::<()>(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"])
             .unwrap();
     }
-    let rejected = cli.run(&["lock", "a", "60s", "--strict"]);
+    let refused = cli.run(&["lock", "a", "60s"]);
+    assert_eq!(refused.code, Some(3), "{refused:?}");
+    assert!(refused.stderr.contains("noeviction"), "{refused:?}");
+    assert_eq!(run_doctor(&cli, &[]).0, Some(1));
+    assert_eq!(cli.run(&["status", "held"]).code, Some(0));
+    assert_eq!(cli.run(&["unlock", "held", &token]).code, Some(0));
+
+    let urls = cli.servers.urls().into_iter();
+    let urls = Vec::from_iter(urls.map(|url| url + "?allow_eviction=true")).join(" ");
+    let allowing = |args: &[&str]| {
+        let output = cli.command(args).env("REDLOCK_NODES", &urls).output();
+        CommandOutput::new(output.unwrap())
+    };
+    let rejected = allowing(&["lock", "a", "60s", "--strict"]);
     assert_eq!(rejected.code, Some(3), "{rejected:?}");
     assert!(rejected.stderr.contains("set noeviction"), "{rejected:?}");
-    cli.lock("a", "60s");
-    assert_eq!(cli.run(&["status", "a"]).code, Some(0));
-    let found: Vec<_> = (0..3)
-        .map(|index| ("eviction".to_owned(), Some(index)))
-        .collect();
-    assert_eq!(run_doctor(&cli, &[]), (Some(0), found));
-    assert_eq!(run_doctor(&cli, &["--strict"]).0, Some(1));
+    assert_eq!(allowing(&["lock", "a", "60s"]).code, Some(0));
+    let doctor = allowing(&["doctor"]);
+    assert_eq!(doctor.code, Some(0), "{doctor:?}");
+    assert_eq!(doctor.stdout.matches("risk [eviction]").count(), 3);
+    assert_eq!(allowing(&["doctor", "--strict"]).code, Some(1));
 }
 
 #[test]

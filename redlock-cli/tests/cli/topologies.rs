@@ -32,7 +32,9 @@ fn cluster_url_works_and_member_url_is_rejected() {
             .unwrap();
     }
     let url = format!("redis-cluster://127.0.0.1:{}", cluster[0].port());
-    let findings = assert_commands_work(&url, &[]);
+    let refused = run(&url, &["lock", "a", "10m"]);
+    assert!(refused.stderr.contains("noeviction"), "{refused:?}");
+    let findings = assert_commands_work(&format!("{url}?allow_eviction=true"), &[]);
     assert!(
         cluster
             .iter()

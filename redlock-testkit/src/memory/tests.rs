@@ -88,6 +88,8 @@ fn node_restarts_empty_after_data_loss() {
     fixture.node.crash_with_data_loss();
     fixture.node.restart();
     assert!(fixture.node.keys().is_empty());
+    assert!(fixture.node.connect().is_some(), "expected a pause");
+    fixture.sim.advance(RestartPolicy::HEAD_START);
     fixture.assert_granted("u");
 }
 
@@ -201,9 +203,10 @@ fn fence_counter_survives_eviction_and_crash_but_not_data_loss() {
     node.crash_with_data_loss();
     assert_eq!(node.counter(resource), None);
     node.restart();
+    fixture.sim.advance(RestartPolicy::HEAD_START);
     assert_eq!(
         fence(),
-        Fence::new(first.get() + 200_000),
+        Fence::new(first.get() + 1_200_000),
         "counter should restart from the clock"
     );
     let raised = assert_ready(node.raise_fence(resource, &token("t"), Fence::default()));

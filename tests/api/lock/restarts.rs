@@ -1,10 +1,14 @@
 //! Verifies the default restart policy against in-memory nodes, in virtual time.
 
 use redlock_testkit::{Fault, RequestKind};
-use redlocks::{Guard, LossReason, Renewal, settings::RestartPolicy};
+use redlocks::{Guard, LossReason, Redlock, Renewal, settings::RestartPolicy};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{MS, Nodes, SECOND};
+
+fn with_defaults(nodes: &Nodes) -> Redlock {
+    nodes.builder().build().unwrap()
+}
 
 fn restart_empty(nodes: &Nodes, index: usize) {
     nodes.memory(index).crash_with_data_loss();
@@ -20,11 +24,15 @@ async fn assert_lost_promptly(guard: &Guard) {
 async fn holder_learns_of_loss_a_second_before_the_next_grant() {
     for renewal in [Renewal::default(), Renewal::off()] {
         let nodes = Nodes::new(1);
-        let guard = nodes.redlock().lock("r").renewal(renewal).await.unwrap();
+        let guard = with_defaults(&nodes)
+            .lock("r")
+            .renewal(renewal)
+            .await
+            .unwrap();
         sleep(SECOND).await;
         restart_empty(&nodes, 0);
         let restarted = Instant::now();
-        let next = nodes.redlock().lock("r").try_acquire();
+        let next = with_defaults(&nodes).lock("r").try_acquire();
         let next = tokio::spawn(next);
         sleep(10 * MS).await;
         assert!(!guard.is_valid());
@@ -36,7 +44,7 @@ async fn holder_learns_of_loss_a_second_before_the_next_grant() {
 #[tokio::test(start_paused = true)]
 async fn check_does_not_prolong_a_lock_without_renewal() {
     let nodes = Nodes::new(1);
-    let lock = nodes.redlock().lock("r").ttl(10 * SECOND);
+    let lock = with_defaults(&nodes).lock("r").ttl(10 * SECOND);
     let guard = lock.renewal(Renewal::off()).await.unwrap();
     let expiry = guard.lease().valid_until();
     sleep(5 * SECOND).await;
@@ -46,13 +54,14 @@ async fn check_does_not_prolong_a_lock_without_renewal() {
     assert_eq!(nodes.memory(0).calls().extend, 1);
     assert!(guard.is_valid());
     assert_eq!(guard.lease().valid_until(), expiry);
-    assert!(nodes.memory(0).keys()[0].remaining <= SECOND);
+    let remaining = nodes.memory(0).keys()[0].remaining;
+    assert!(remaining <= SECOND + MS, "{remaining:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_check_of_a_lock_without_renewal_is_retried() {
     let nodes = Nodes::new(1);
-    let lock = nodes.redlock().lock("r").renewal(Renewal::off());
+    let lock = with_defaults(&nodes).lock("r").renewal(Renewal::off());
     let guard = lock.await.unwrap();
     sleep(SECOND).await;
     nodes.0[0].set_rule(|_, _| Fault::DropRequest);
@@ -67,7 +76,7 @@ async fn failed_check_of_a_lock_without_renewal_is_retried() {
 #[tokio::test(start_paused = true)]
 async fn lock_granted_before_a_restart_is_checked_when_its_reply_arrives() {
     let nodes = Nodes::new(1);
-    let redlock = nodes.redlock();
+    let redlock = with_defaults(&nodes);
     // This lock makes the client handle the restart while the other is still being acquired.
     let _other = redlock.lock("other").await.unwrap();
     nodes.0[0].set_rule(|kind, _| match kind {
@@ -84,7 +93,7 @@ async fn lock_granted_before_a_restart_is_checked_when_its_reply_arrives() {
 async fn lock_acquired_after_a_restart_is_not_checked() {
     let nodes = Nodes::new(1);
     restart_empty(&nodes, 0);
-    let _guard = nodes.redlock().lock("r").await.unwrap();
+    let _guard = with_defaults(&nodes).lock("r").await.unwrap();
     sleep(SECOND).await;
     assert_eq!(nodes.memory(0).calls().extend, 0);
 }
@@ -92,7 +101,7 @@ async fn lock_acquired_after_a_restart_is_not_checked() {
 #[tokio::test(start_paused = true)]
 async fn restart_of_one_of_three_nodes_delays_nothing_and_loses_nothing() {
     let nodes = Nodes::new(3);
-    let redlock = nodes.redlock();
+    let redlock = with_defaults(&nodes);
     let held = redlock.lock("held").await.unwrap();
     sleep(SECOND).await;
     restart_empty(&nodes, 0);
@@ -108,7 +117,7 @@ async fn restart_of_one_of_three_nodes_delays_nothing_and_loses_nothing() {
 async fn timeout_during_the_pause_explains_it_for_every_recipe() {
     let nodes = Nodes::new(1);
     restart_empty(&nodes, 0);
-    let redlock = nodes.redlock();
+    let redlock = with_defaults(&nodes);
     let limit = 100 * MS;
     let errors = [
         redlock.lock("r").timeout(limit).await.unwrap_err(),

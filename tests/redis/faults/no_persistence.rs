@@ -75,7 +75,7 @@ async fn newly_started_volatile_server_warns_each_observer_once(adapter: Adapter
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(warnings[0].starts_with(node.label()), "{warnings:?}");
     assert!(
-        warnings[0].contains("locks with a TTL of 3600s may have two holders"),
+        warnings[0].contains("may keep working for its TTL (3600s)"),
         "{warnings:?}"
     );
     let (second, second_log) = redlock(&node, ttl(HOUR));

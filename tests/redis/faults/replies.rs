@@ -10,7 +10,7 @@ use redlocks_tests::{
     Adapter,
     adapter::AnyNode,
     each_adapter,
-    server::{FakeReply, FakeServer, Server},
+    server::{FakeReply, FakeServer, Options, Server},
 };
 
 use crate::support::{HOUR, grants_lock, resource, token, ttl};
@@ -157,7 +157,7 @@ async fn incomplete_fenced_acquire_reply_is_a_protocol_error(adapter: Adapter) {
 
 each_adapter!(persisted_grant_requires_fsync_on_master_and_enough_replicas);
 async fn persisted_grant_requires_fsync_on_master_and_enough_replicas(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Options::new().persistent().start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
     let node = adapter
         .open(&fake.url())

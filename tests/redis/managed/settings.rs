@@ -50,7 +50,7 @@ impl std::io::Write for Log {
 }
 
 #[tokio::test]
-async fn evicting_server_works_by_default_and_warns_once() {
+async fn evicting_server_warns_once_if_eviction_is_allowed() {
     let server = evicting_server();
     let log = Log::default();
     let writer = log.clone();
@@ -59,7 +59,7 @@ async fn evicting_server_works_by_default_and_warns_once() {
     tracing_subscriber::fmt()
         .with_writer(move || writer.clone())
         .init();
-    let redlock = redlocks::open(server.url()).unwrap();
+    let redlock = redlocks::open(server.url() + "?allow_eviction=true").unwrap();
     for _ in 0..3 {
         redlock
             .lock("nightly-report")

@@ -158,7 +158,7 @@ async fn dropping_node_closes_sentinel_connections(adapter: Adapter) {
     let sentinel = &deployment.sentinels()[0];
     let clients = || -> String { sentinel.cmd(&["CLIENT", "LIST"]).unwrap() };
     let count = |field| clients().matches(field).count();
-    let connections = || [count("cmd=sentinel"), count(" sub=1 ")];
+    let connections = || [count("cmd=sentinel"), count(" sub=2 ")];
     assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
     assert_eventually(TEST_TIMEOUT, async || connections() == [1, 1]).await;
     drop(node);
