@@ -19,13 +19,18 @@ use tokio::runtime::{Builder, Runtime};
 #[test]
 fn held_lock_uses_under_2_kb_and_release_frees_it() {
     let (tokio, redlock) = setup();
+    tokio.block_on(async {
+        let _guard = redlock.lock("first").await.unwrap();
+        // Start the renewal task now, since it prunes its queue on startup, hiding any leak.
+        tokio::task::yield_now().await;
+    });
+    assert!(tokio.block_on(redlock.flush(FLUSH_TIMEOUT)));
     let mut guards = Vec::with_capacity(COUNT);
     let held = allocation_counter::measure(|| {
         tokio.block_on(async {
             for number in 0..COUNT {
                 guards.push(redlock.lock(format!("r{number:06}")).await.unwrap());
             }
-            // Start the renewal task now, since it prunes its queue on startup, hiding any leak.
             tokio::task::yield_now().await;
         });
     });
