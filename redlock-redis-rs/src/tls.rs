@@ -1,4 +1,4 @@
-//! Selection of the rustls crypto provider.
+//! Selection of the rustls crypto provider, and preparation of certificates.
 //!
 //! The `redis` crate always uses the process-wide provider. rustls installs one on first use, but
 //! panics instead if another dependency has enabled a second provider. To prevent that, we install
@@ -22,6 +22,19 @@ pub(crate) fn check_support() -> Result<(), UrlProblem> {
 #[cfg(not(feature = "tls"))]
 pub(crate) const fn check_support() -> Result<(), UrlProblem> {
     Err(UrlProblem::NoTls("redis"))
+}
+
+/// Removes byte order marks from the certificates and the key, and checks that each is PEM.
+#[cfg(feature = "tls")]
+pub(crate) fn clean(
+    mut certificates: redis::TlsCertificates,
+) -> Result<redis::TlsCertificates, UrlProblem> {
+    let client = certificates.client_tls.iter_mut();
+    let client = client.flat_map(|client| [&mut client.client_cert, &mut client.client_key]);
+    for pem in client.chain(&mut certificates.root_cert) {
+        *pem = redlock_core::input::pem("it", pem).map_err(|_| UrlProblem::Certificates)?;
+    }
+    Ok(certificates)
 }
 
 /// Installs the selected provider if `client` uses TLS and none is installed yet.

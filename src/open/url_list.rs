@@ -17,7 +17,7 @@ pub(super) fn split(text: &str) -> Vec<String> {
         urls.push(&word[start..]);
     }
     urls.into_iter()
-        .map(|url| input::trim(url.trim_end_matches(SEPARATORS)))
+        .map(|url| input::trim(trim_separators(url)))
         .filter(|url| !url.is_empty())
         .map(Into::into)
         .collect()
@@ -29,6 +29,15 @@ pub(super) fn is_list(text: &str) -> bool {
         .iter()
         .skip(1)
         .any(|url| starts_with_scheme(url))
+}
+
+/// Removes trailing separators, except for a semicolon that ends a password parameter.
+fn trim_separators(url: &str) -> &str {
+    let (_, parameter) = url.rsplit_once(['?', '&']).unwrap_or_default();
+    match parameter.split_once('=') {
+        Some(("pass" | "password" | "sentinelPassword", _)) => url.trim_end_matches(','),
+        _ => url.trim_end_matches(SEPARATORS),
+    }
 }
 
 fn starts_with_scheme(text: &str) -> bool {
@@ -60,9 +69,20 @@ mod tests {
             split("postgres://a,b/shop,redis://:x,y@c,redis://d"),
             ["postgres://a,b/shop", "redis://:x,y@c", "redis://d"]
         );
-        assert_eq!(split("redis://:x;y@c"), ["redis://:x;y@c"]);
         // A scheme can't start with a digit.
         let url = "postgres://a/shop?password=x,1://y";
         assert_eq!(split(url), [url]);
+    }
+
+    #[test]
+    fn semicolon_in_a_password_is_kept() {
+        for url in [
+            "redis://:x;y@c",
+            "postgres://a?password=x;",
+            "unix:///a?db=1&pass=x;",
+        ] {
+            assert_eq!(split(url), [url]);
+        }
+        assert_eq!(split("mysql://a/b?table=c;"), ["mysql://a/b?table=c"]);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, hash_map::Entry};
 
+use redlock_core::input;
 use url::Url;
 
 use super::{ServerUrl, UrlError, UrlProblem, UrlSettings};
@@ -81,13 +82,13 @@ pub struct SentinelUrl {
 }
 
 impl NodeUrl {
-    /// Parses a URL.
+    /// Parses a URL, ignoring any whitespace or quotes around it.
     ///
     /// # Errors
     ///
     /// Returns a [`UrlError`] if the URL is invalid.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
-        let (scheme, rest) = text.split_once("://").unwrap_or_default();
+        let (scheme, rest) = input::trim(text).split_once("://").unwrap_or_default();
         match scheme.to_ascii_lowercase().split_once('-') {
             Some((scheme, "cluster")) => TopologyUrl::parse(scheme, rest, 6379)?.into_cluster(),
             Some((scheme, "sentinel")) => TopologyUrl::parse(scheme, rest, 26379)?.into_sentinels(),
