@@ -101,6 +101,31 @@ fn system_tls_roots_require_matching_hostname() {
     }
 }
 
+#[test]
+fn password_error_explains_the_password_file() {
+    let server = start_server();
+    let path = server.dir().join("home/.pgpass");
+    for (contents, mode, cause) in [
+        ("*:*:*:app:se\\:cret \n", 0o600, "has whitespace around it"),
+        ("*:*:*:app:secret\n", 0o600, "the password is from"),
+        (
+            "*:*:*:app:se\\:cret\n",
+            0o644,
+            "set its permissions to 0600",
+        ),
+        ("*\0:\0*\0", 0o600, "is not UTF-8"),
+        ("", 0o600, "has no entry"),
+    ] {
+        fs::write(&path, contents).unwrap();
+        fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
+        let (outcome, output) =
+            connect_with_node(&server, "HOME=DIR/home postgres://app@SERVER", 0);
+        assert_eq!(outcome, Fails);
+        let has_path = output.stderr.contains(path.to_str().unwrap());
+        assert!(has_path && output.stderr.contains(cause), "{output:?}");
+    }
+}
+
 fn connect_with_psql(server: &Postgres, input: &str) -> (Outcome, CommandOutput) {
     let mut psql = Postgres::psql().unwrap();
     let url = expand(server, input, &mut psql);

@@ -82,7 +82,8 @@ impl Pem {
 }
 
 /// A file with lines of the form `host:port:database:user:password`.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Display)]
+#[display("{}", _0.display())]
 pub(super) struct PasswordFile(PathBuf);
 
 impl PasswordFile {
@@ -103,10 +104,12 @@ impl PasswordFile {
             }
             Ok(bytes) => match find_password(&bytes, target) {
                 Some(password) if !password.is_empty() => return Ok(password),
+                // UTF-16 has a zero byte in every ASCII character.
+                _ if bytes.contains(&0) => "is not UTF-8: save it in that encoding".to_owned(),
                 _ => "has no entry for this connection: add one".to_owned(),
             },
         };
-        Err(ConfigError::new(format!("{} {reason}", self.0.display())))
+        Err(ConfigError::new(format!("{self} {reason}")))
     }
 }
 

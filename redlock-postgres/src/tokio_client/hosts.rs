@@ -124,6 +124,18 @@ impl FilePassword {
         });
         self.current.get()
     }
+
+    /// Describes the file's part in a missing or rejected password.
+    pub(super) fn explain(&self) -> String {
+        let file = &self.file;
+        match file.read(self.target.each_ref().map(String::as_str)) {
+            Err(error) => error.to_string(),
+            Ok(password) if password.trim_ascii() != password => {
+                format!("the password in {file} has whitespace around it: remove it")
+            }
+            Ok(_) => format!("the password is from {file}"),
+        }
+    }
 }
 
 /// Returns the host to use if the URL omits one. libpq's default is set at compile time, and Linux
