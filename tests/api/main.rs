@@ -8,6 +8,7 @@ mod determinism;
 mod documented_metrics;
 mod fenced_storage;
 mod in_memory;
+mod input;
 mod job_runner;
 mod lock;
 mod nesting;

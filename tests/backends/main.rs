@@ -5,6 +5,7 @@
 //! | `conformance`, `outages` | The shared suites, and mutual exclusion under crashes |
 //! | `recipes` | End-to-end locking, FIFO fairness and the recipes |
 //! | `quorums` | Mixed-backend quorums and duplicate servers |
+//! | `limits` | Names and sets at and beyond the size limits |
 //! | `stalls` | Server stalls and restarts, with default settings |
 //! | `blocked_runtime` | Holders that never yield to the runtime |
 //! | `shared_client` | One client shared by workers that each have a runtime |
@@ -16,6 +17,7 @@
 
 mod blocked_runtime;
 mod conformance;
+mod limits;
 mod outages;
 mod process_exit;
 mod quorums;

@@ -29,7 +29,7 @@ pub fn trim(text: &str) -> &str {
 /// quotation mark. The message begins with `subject` and names the character, but doesn't quote
 /// `name`.
 pub fn check_name(subject: impl fmt::Display, name: &str) -> Result<(), ConfigError> {
-    let problem = if let Some(character) = name.chars().find(|c| is_invisible(*c)) {
+    let problem = if let Some(character) = find_invisible(name) {
         let kind = match character {
             '\r' => "a carriage return",
             '\n' => "a newline",
@@ -72,6 +72,17 @@ pub fn pem(subject: impl fmt::Display, bytes: &[u8]) -> Result<Vec<u8>, ConfigEr
     Ok(text.into_bytes())
 }
 
+/// Rejects a name or prefix that is too long. The message begins with `subject`.
+pub(crate) fn check_length(subject: &str, name: &str) -> Result<(), ConfigError> {
+    if name.len() > MAX_NAME_BYTES {
+        return Err(ConfigError::new(format!(
+            "{subject} {} exceeds the limit of {MAX_NAME_BYTES} bytes: shorten or hash it",
+            Quoted(name)
+        )));
+    }
+    Ok(())
+}
+
 /// Formats text for a message: quoted, escaped, and abbreviated if it is long.
 pub(crate) struct Quoted<'a>(pub(crate) &'a str);
 
@@ -83,6 +94,23 @@ impl fmt::Display for Quoted<'_> {
             None => write!(f, "{text:?}"),
         }
     }
+}
+
+/// Returns the first invisible character, ignoring the joiners within emoji and non-Latin words.
+fn find_invisible(name: &str) -> Option<char> {
+    let is_joinable = |c: char| !c.is_ascii() && !is_invisible(c);
+    let mut characters = name.chars().peekable();
+    let mut previous = None;
+    while let Some(character) = characters.next() {
+        let is_joining = matches!(character, '\u{200c}' | '\u{200d}')
+            && previous.is_some_and(is_joinable)
+            && characters.peek().copied().is_some_and(is_joinable);
+        if is_invisible(character) && !is_joining {
+            return Some(character);
+        }
+        previous = Some(character);
+    }
+    None
 }
 
 fn is_padding(character: char) -> bool {
@@ -104,6 +132,8 @@ fn is_invisible(character: char) -> bool {
 /// The byte order mark, which Windows editors put at the start of a file.
 const BOM: char = '\u{feff}';
 
+const MAX_NAME_BYTES: usize = 16 << 10;
+
 const MAX_QUOTED_CHARS: usize = 256;
 
 #[cfg(test)]
@@ -117,6 +147,16 @@ mod tests {
         }
         for unchanged in ["", "\"", "\"a", "a'", "\"a'", "\"a\" \"b\"", "a\tb"] {
             assert_eq!(trim(unchanged), unchanged);
+        }
+    }
+
+    #[test]
+    fn joiner_is_only_allowed_within_an_emoji_or_a_word() {
+        for name in ["👩\u{200d}💻", "قفل\u{200c}ها"] {
+            assert_eq!(check_name("it", name), Ok(()));
+        }
+        for name in ["a\u{200d}b", "é\u{200c}", "\u{200d}é", "é\u{200b}é"] {
+            assert!(check_name("it", name).is_err(), "{name:?}");
         }
     }
 

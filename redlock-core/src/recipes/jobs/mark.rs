@@ -121,8 +121,10 @@ impl Mark {
         let stem = spec.resources.first().with_suffix(Part::MARK_SEPARATOR);
         let (candidates, started, lifetime) = match schedule {
             Schedule::Tick { tick, .. } => {
-                let run = Resource::try_new(format!("tick:{tick}"))?.reject_reserved()?;
-                let name = stem.with_suffix(run.as_str());
+                if !tick.is_empty() {
+                    Resource::try_new(tick.as_str())?.reject_reserved()?;
+                }
+                let name = stem.with_suffix(&format!("tick:{tick}"));
                 (vec![name], None, window.saturating_mul(2))
             }
             Schedule::Period(period) => {
