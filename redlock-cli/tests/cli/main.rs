@@ -16,6 +16,7 @@ mod fake_server;
 #[cfg(target_os = "linux")]
 mod full_pipe;
 mod incidents;
+mod input;
 #[cfg(target_os = "linux")]
 mod jobs;
 mod key_prefix;
