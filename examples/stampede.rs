@@ -2,7 +2,9 @@
 //! it while the others wait for the result. See `docs/caching.md`.
 //!
 //! Run it with `cargo run --example stampede`. The example uses in-memory nodes and an in-memory
-//! cache. With Redis nodes and a `RedisCache`, the callers can be in different processes.
+//! cache. With Redis nodes and a `RedisCache`, the callers can be in different processes. Put the
+//! locks on a server that doesn't evict keys, or add `allow_eviction=true` to its URL if the client
+//! is only used for caching, where a lost lock just means a second computation.
 
 use std::{error::Error, io, time::Duration};
 
