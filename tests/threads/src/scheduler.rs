@@ -39,6 +39,11 @@ pub fn now() -> Duration {
     with_execution(|execution| execution.now)
 }
 
+/// Advances the clock by a nanosecond, so that earlier and later events have different times.
+pub fn tick() {
+    with_execution(|execution| execution.now += Duration::from_nanos(1));
+}
+
 /// Returns how far the clock may jump while a thread is stalled.
 pub fn max_jump() -> Duration {
     with_execution(|execution| execution.max_jump)
@@ -55,7 +60,7 @@ pub fn timer(deadline: Duration) -> oneshot::Receiver<()> {
 pub fn fire_next_timer() -> bool {
     let senders = with_execution(|execution| {
         let (deadline, senders) = execution.timers.pop_first()?;
-        execution.now = deadline;
+        execution.now = execution.now.max(deadline);
         Some(senders)
     });
     senders.is_some()

@@ -17,7 +17,7 @@ use redlock_testkit::{Fault, FaultyNode, MemoryNode, SimRandom};
 
 use crate::{
     runtime::{ThreadedRuntime, is_shut_down, sleep, spawn},
-    scheduler::{MAX_JUMPS, MS, below, choose, log, max_jump, now, one_in, preemption_point},
+    scheduler::{MAX_JUMPS, MS, below, choose, log, max_jump, now, one_in, preemption_point, tick},
 };
 
 pub const TTL: Duration = Duration::from_secs(10);
@@ -101,6 +101,16 @@ impl World {
     /// Turns off [`assert_exclusive`](Self::assert_exclusive), for a scenario that deletes keys.
     pub fn allow_lost_keys(&self) {
         self.may_lose_keys.set(true);
+    }
+
+    /// Restarts the nodes one after another, after `crash` has brought each one down.
+    pub fn restart_nodes(&self, crash: fn(&MemoryNode)) {
+        for node in &self.nodes {
+            log("restarts a node");
+            crash(node);
+            tick();
+            node.restart();
+        }
     }
 
     /// Asserts that a valid guard has no valid rival, and that a quorum has its keys.

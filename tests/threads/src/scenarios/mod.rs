@@ -2,6 +2,7 @@
 
 mod holding;
 mod recipes;
+mod restarts;
 mod steps;
 mod waiting;
 
@@ -18,6 +19,7 @@ pub const SCENARIOS: &[(&str, Scenario)] = &[
     ("shutdown", || waiting::shutdown().boxed_local()),
     ("expiry", || holding::expiry().boxed_local()),
     ("reset", || holding::reset().boxed_local()),
+    ("restart", || restarts::restart().boxed_local()),
     ("reentrant", || recipes::reentrant().boxed_local()),
     ("leader", || recipes::leader().boxed_local()),
     ("cache", || recipes::cache().boxed_local()),
