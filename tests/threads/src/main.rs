@@ -40,4 +40,4 @@ fn parse(arguments: &[String]) -> Option<(&str, u64, u64)> {
     (is_known && arguments.len() <= 3).then_some((wanted, count, number(2, 0)?))
 }
 
-const DEFAULT_COUNT: u64 = 20_000;
+const DEFAULT_COUNT: u64 = 10_000;

@@ -2,6 +2,7 @@
 
 use std::{rc::Rc, time::Duration};
 
+use futures::FutureExt;
 use redlock_core::{Redlock, Renewal, RestartPolicy};
 use redlock_testkit::MemoryNode;
 
@@ -38,6 +39,11 @@ async fn hold(world: Rc<World>, client: Redlock, name: &str, loses_data: bool) {
     if one_in(3) {
         pause().await;
         maybe_cancel(guard.extend(TTL)).await;
+    }
+    for _ in 0..below(3) {
+        pause().await;
+        // This reschedules the lock from the holder's thread.
+        guard.lost().now_or_never();
     }
     // A reply that was delayed by the restart only leads to a check once it has arrived.
     sleep(CHECK_TIME).await;
