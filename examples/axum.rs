@@ -58,7 +58,7 @@ pub async fn order(
 /// Waits up to a second for the customer's lock, and holds it until the order is stored.
 pub async fn order_with_lock(redlock: Redlock, pool: PgPool, customer: i64) -> StatusCode {
     let lock = redlock.lock(format!("lock:customer:{customer}"));
-    let _guard = match lock.timeout(Duration::from_secs(1)).await {
+    let guard = match lock.timeout(Duration::from_secs(1)).await {
         Ok(guard) => guard,
         Err(error) if error.is_contended() => return StatusCode::CONFLICT,
         Err(error) if error.is_transient() => return StatusCode::SERVICE_UNAVAILABLE,
@@ -67,11 +67,14 @@ pub async fn order_with_lock(redlock: Redlock, pool: PgPool, customer: i64) -> S
             return StatusCode::INTERNAL_SERVER_ERROR;
         }
     };
-    if let Err(error) = insert_first_order(&pool, customer).await {
-        eprintln!("failed to store the order: {error}");
-        return StatusCode::INTERNAL_SERVER_ERROR;
+    match guard.while_held(insert_first_order(&pool, customer)).await {
+        Ok(Ok(())) => StatusCode::OK,
+        Ok(Err(error)) => {
+            eprintln!("failed to store the order: {error}");
+            StatusCode::INTERNAL_SERVER_ERROR
+        }
+        Err(_lost) => StatusCode::SERVICE_UNAVAILABLE,
     }
-    StatusCode::OK
 }
 
 async fn insert_first_order(pool: &PgPool, customer: i64) -> sqlx::Result<()> {

@@ -8,7 +8,10 @@ fn main() -> Result<(), Error> {
     let redlock = blocking::open(std::env::args().skip(1))?;
 
     let guard = redlock.lock("nightly-report")?;
-    println!("working: no other process holds the lock");
+    for page in 1..=3 {
+        guard.check()?; // stops the work if the lock is lost
+        println!("writing page {page}: no other process holds the lock");
+    }
     drop(guard);
 
     let Some(_guard) = redlock.try_lock("cleanup")? else {

@@ -24,6 +24,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 let guard = lock.clone().timeout(Duration::from_secs(60)).await?;
                 let count: u64 = tokio::fs::read_to_string(&file).await?.trim().parse()?;
                 tokio::task::yield_now().await;
+                guard.check()?; // don't write if the lock has been lost since the read
                 tokio::fs::write(&file, (count + 1).to_string()).await?;
                 guard.release().await;
             }

@@ -89,12 +89,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     let builder = Redlock::builder().nodes(nodes.clone()).ttl(ttl);
     let redlock = builder.runtime(runtime).build()?;
     block_on(async {
-        let guard = redlock.lock("orders:42").await?;
+        let guard = redlock.lock("lock:order:42").await?;
         thread::sleep(2 * ttl);
         println!("held for twice its TTL: {}", guard.is_valid());
         println!("{}", guard.release().await);
 
-        let guard = redlock.lock("orders:43").await?;
+        let guard = redlock.lock("lock:order:43").await?;
         for node in &nodes[..2] {
             node.crash_with_data_loss();
             node.restart();

@@ -8,11 +8,13 @@ async fn main() -> Result<(), redlocks::Error> {
 
     let prices = redlock.rw_lock("prices");
     let reading = prices.read().await?;
-    println!("reading the prices with shared access");
+    let read = async { println!("reading the prices with shared access") };
+    reading.while_held(read).await?; // stops the work if the lock is lost
     reading.release().await;
 
     let writing = prices.write().await?;
-    println!("changing the prices with exclusive access");
+    let write = async { println!("changing the prices with exclusive access") };
+    writing.while_held(write).await?;
     writing.release().await;
     Ok(())
 }
