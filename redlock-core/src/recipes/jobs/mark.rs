@@ -122,7 +122,7 @@ impl Mark {
         let (candidates, started, lifetime) = match schedule {
             Schedule::Tick { tick, .. } => {
                 if !tick.is_empty() {
-                    Resource::try_new(tick.as_str())?.reject_reserved()?;
+                    Resource::try_new(tick.as_str())?.check_lockable()?;
                 }
                 let name = stem.with_suffix(&format!("tick:{tick}"));
                 (vec![name], None, window.saturating_mul(2))
