@@ -55,7 +55,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     nodes[4].crash_with_data_loss();
     tokio::time::sleep(Duration::from_millis(500)).await;
     nodes[4].restart();
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    // An emptied node grants nothing for a second. After that, a renewal restores its key.
+    tokio::time::sleep(Duration::from_secs(2)).await;
     for worker in workers {
         worker.await??;
     }
