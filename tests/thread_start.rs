@@ -17,7 +17,8 @@ use self::thread_support::{background_threads, capture_warnings, count_warnings,
 fn failed_thread_start_warns_once_and_retries() {
     capture_warnings(async {
         let server = Server::start().unwrap();
-        let redlock = redlocks::open(server.url()).unwrap();
+        // By default, the thread would also watch an unrenewed lock for restarts.
+        let redlock = redlocks::open(server.url() + "?restart_policy=trust").unwrap();
         // Open the connection without starting the background thread.
         let _first = redlock.lock("a").renewal(Renewal::off()).await.unwrap();
         // The background thread's runtime needs file descriptors, so a limit of zero prevents it
