@@ -1,0 +1,48 @@
+//! A resource's records, as a session read them.
+
+use redlock_core::Resource;
+
+use super::format;
+use crate::{
+    rules::State,
+    store::{Snapshot, VersionedRecord},
+};
+
+/// A resource's lock and queue records, as they were read.
+pub(super) struct StoredResource {
+    pub(super) name: Resource,
+    /// The decoded state at the time of the read. Records in an unknown format count as empty.
+    pub(super) state: State,
+    pub(super) lock: Lookup,
+    pub(super) queue: Lookup,
+}
+
+impl StoredResource {
+    /// Removes a resource's records from a snapshot and decodes them.
+    pub(super) fn take(name: Resource, snapshot: &mut Snapshot) -> Self {
+        let mut state = State::default();
+        let mut take = |key, decode: format::Decode| match snapshot.records.remove(&key) {
+            None => Lookup::Absent,
+            Some(old) if decode(&name, old.data(), &mut state).is_some() => Lookup::Record(old),
+            Some(_) => Lookup::UnknownFormat,
+        };
+        let key = format::lock_key(&name);
+        let queue = take(format::queue_key(&key), format::decode_queue);
+        let lock = take(key, format::decode_lock);
+        state.expire(snapshot.now);
+        Self {
+            name,
+            state,
+            lock,
+            queue,
+        }
+    }
+}
+
+/// The result of reading a key.
+pub(super) enum Lookup {
+    Absent,
+    Record(VersionedRecord),
+    /// Data written by another version or application, which must not be overwritten.
+    UnknownFormat,
+}
