@@ -34,9 +34,12 @@ impl Table {
         )
     }
 
+    pub(crate) fn is_unchanged(&self, old: Option<&VersionedRecord>, key: &RecordKey) -> bool {
+        self.records.get(key).map(|record| &*record.data) == old.map(VersionedRecord::data)
+    }
+
     pub(crate) fn compare_and_swap(&mut self, old: Option<&VersionedRecord>, new: &Record) -> bool {
-        let current = self.records.get(&new.key).map(|record| &*record.data);
-        let is_unchanged = current == old.map(VersionedRecord::data);
+        let is_unchanged = self.is_unchanged(old, &new.key);
         if is_unchanged {
             self.records.insert(new.key.clone(), new.clone());
         }

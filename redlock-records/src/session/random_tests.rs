@@ -1,5 +1,6 @@
 //! Verifies mutual exclusion and fencing token order against an in-memory table by randomly
 //! interleaving several clients' reads and swaps with delayed requests, lost replies and sweeps.
+//! Each client has its own batch size, including one, as if they were different versions.
 //!
 //! The simulator executes each request atomically, so only these tests cover such interleavings.
 //! Runs are deterministic for a given seed.
@@ -17,7 +18,10 @@ use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus, seq::IndexedRandom};
 use redlock_core::{Fence, Ticket, async_trait};
 
 use super::*;
-use crate::fixtures::{RELEASE, TTL, Table, acquire, closed, extend, request};
+use crate::{
+    Record, VersionedRecord,
+    fixtures::{RELEASE, TTL, Table, acquire, closed, extend, request},
+};
 
 #[test]
 fn mutual_exclusion_holds_and_fencing_tokens_increase() {
@@ -37,6 +41,12 @@ fn unconditional_swap_violates_mutual_exclusion() {
 }
 
 #[test]
+fn half_applied_batch_violates_mutual_exclusion() {
+    let mut runs = (0..SEEDS).map(|seed| run(seed, Some(InjectedBug::HalfAppliedBatch)));
+    assert!(runs.any(|history| history.violation == Some(Violation::TwoHolders)));
+}
+
+#[test]
 fn sweeping_counters_violates_fencing_token_order() {
     let mut runs = (0..SEEDS).map(|seed| run(seed, Some(InjectedBug::SweepDeletesCounters)));
     assert!(runs.any(|history| history.violation == Some(Violation::NonIncreasingToken)));
@@ -45,6 +55,7 @@ fn sweeping_counters_violates_fencing_token_order() {
 #[derive(Clone, Copy, PartialEq)]
 enum InjectedBug {
     UnconditionalSwap,
+    HalfAppliedBatch,
     SweepDeletesCounters,
 }
 
@@ -66,6 +77,7 @@ fn run(seed: u64, bug: Option<InjectedBug>) -> History {
             rng: Xoshiro256PlusPlus::from_rng(&mut rng),
             connection: Connection {
                 network: Arc::clone(&network),
+                batch_size: rng.random_range(1..=3),
                 bug,
             },
             table: Rc::clone(&table),
@@ -153,7 +165,9 @@ struct Client {
 impl Client {
     async fn run(mut self) {
         for round in 0.. {
-            let names = *["a", "a", "a", "b", "ab"].choose(&mut self.rng).unwrap();
+            let names = *["a", "a", "a", "b", "ab", "bc", "abc"]
+                .choose(&mut self.rng)
+                .unwrap();
             let token = format!("{}/{round}", self.number);
             let is_fenced = names.len() == 1 && self.rng.random_bool(0.8);
             let mut attempt = request(names, &token, acquire(is_fenced.then(Fence::default)));
@@ -228,6 +242,7 @@ impl Message {
 
 struct Connection {
     network: Network,
+    batch_size: usize,
     bug: Option<InjectedBug>,
 }
 
@@ -262,15 +277,31 @@ impl RecordConnection for Connection {
         old: Option<&VersionedRecord>,
         new: &Record,
     ) -> Result<bool> {
-        let old = old.cloned();
-        let new = new.clone();
+        let swaps = [Swap::new(old, new.clone())];
+        Ok(self.compare_and_swap_batch(&swaps).await? == 1)
+    }
+
+    async fn compare_and_swap_batch(&mut self, swaps: &[Swap<'_>]) -> Result<usize> {
+        let batch = swaps.iter().take(self.batch_size);
+        let mut batch: Vec<_> = batch
+            .map(|swap| (swap.old.cloned(), swap.new.clone()))
+            .collect();
         let bug = self.bug;
         self.send(move |table| {
-            if bug == Some(InjectedBug::UnconditionalSwap) {
-                table.records.insert(new.key.clone(), new);
-                return true;
+            let is_unchanged = batch
+                .iter()
+                .all(|(old, new)| table.is_unchanged(old.as_ref(), &new.key));
+            if !is_unchanged && bug != Some(InjectedBug::UnconditionalSwap) {
+                return 0;
             }
-            table.compare_and_swap(old.as_ref(), &new)
+            let count = batch.len();
+            if bug == Some(InjectedBug::HalfAppliedBatch) {
+                batch.truncate(count.div_ceil(2));
+            }
+            for (_, new) in batch {
+                table.records.insert(new.key.clone(), new);
+            }
+            count
         })
         .await
     }

@@ -4,17 +4,18 @@ use redlock_core::Resource;
 
 use super::format;
 use crate::{
-    rules::State,
-    store::{Snapshot, VersionedRecord},
+    rules::{Lock, Queue, State},
+    store::{Record, Snapshot, Swap, VersionedRecord},
 };
 
 /// A resource's lock and queue records, as they were read.
+#[derive(Clone)]
 pub(super) struct StoredResource {
     pub(super) name: Resource,
     /// The decoded state at the time of the read. Records in an unknown format count as empty.
     pub(super) state: State,
     pub(super) lock: Lookup,
-    pub(super) queue: Lookup,
+    queue: Lookup,
 }
 
 impl StoredResource {
@@ -37,12 +38,36 @@ impl StoredResource {
             queue,
         }
     }
+
+    /// Returns the swap that stores `lock`, unless the record must not be overwritten.
+    pub(super) fn lock_swap(&self, lock: &Lock) -> Option<Swap<'_>> {
+        self.lock.swap_for(format::lock_record(&self.name, lock))
+    }
+
+    /// Returns the swap that stores `queue`, unless it's unchanged or must not be overwritten.
+    pub(super) fn queue_swap(&self, queue: &Queue) -> Option<Swap<'_>> {
+        if *queue == self.state.queue {
+            return None;
+        }
+        self.queue.swap_for(format::queue_record(&self.name, queue))
+    }
 }
 
 /// The result of reading a key.
+#[derive(Clone)]
 pub(super) enum Lookup {
     Absent,
     Record(VersionedRecord),
     /// Data written by another version or application, which must not be overwritten.
     UnknownFormat,
+}
+
+impl Lookup {
+    fn swap_for(&self, new: Record) -> Option<Swap<'_>> {
+        match self {
+            Self::Absent => Some(Swap::new(None, new)),
+            Self::Record(old) => Some(Swap::new(Some(old), new)),
+            Self::UnknownFormat => None,
+        }
+    }
 }
