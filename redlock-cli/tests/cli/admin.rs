@@ -294,7 +294,7 @@ fn status_warns_about_failed_last_run_scan_only_if_lock_is_free() {
             .unwrap();
     }
     let status = cli.run(&["status", "job"]);
-    assert!(status.stderr.contains("failed or timed out"), "{status:?}");
+    assert!(status.stderr.contains("could not be listed"), "{status:?}");
 
     cli.lock("job", "1h");
     let status = cli.run(&["status", "job"]);

@@ -185,6 +185,25 @@ async fn oversized_token_is_a_permanent_error(adapter: Adapter) {
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
 }
 
+each_adapter!(sparse_listing_scans_a_bounded_number_of_keys_per_page);
+async fn sparse_listing_scans_a_bounded_number_of_keys_per_page(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    let fill = "for key = 1, 20000 do redis.call('SET', key, 'v', 'PX', 3600000) end";
+    server.cmd::<()>(&["EVAL", fill, "0"]).unwrap();
+    let mut pages = 1;
+    let mut page = node.list("1234", None).await.unwrap();
+    let mut found = page.locks.len();
+    while let Some(next) = page.next {
+        page = node.list("1234", Some(&next)).await.unwrap();
+        found += page.locks.len();
+        pages += 1;
+    }
+    // 1234, and 12340 to 12349.
+    assert_eq!(found, 11);
+    assert!((10..=25).contains(&pages), "{pages} pages");
+}
+
 each_adapter!(invalid_cursor_is_rejected);
 async fn invalid_cursor_is_rejected(adapter: Adapter) {
     let server = Server::start().unwrap();
