@@ -7,6 +7,8 @@ mod client;
 mod clock;
 mod contention;
 mod faults;
+#[cfg(target_os = "linux")]
+mod features;
 mod hot_lock;
 mod load;
 mod machine;
@@ -87,6 +89,9 @@ enum Benchmark {
     Semaphore(semaphore::Options),
     /// Measures how quickly throughput recovers after the servers have been suspended for 2 s.
     Stall(stall::Options),
+    /// Times each feature on each backend, over a simulated network with a 2 ms round trip.
+    #[cfg(target_os = "linux")]
+    Features,
     /// Runs a lock client on behalf of a parent benchmark process.
     #[command(hide = true)]
     Worker { kind: ClientKind, urls: Vec<String> },
@@ -115,8 +120,12 @@ fn run(
     }: Cli,
 ) -> Result<(), Failure> {
     #[cfg(target_os = "linux")]
-    if let Benchmark::Uncontended { network: true, .. } = benchmark {
-        network::delay_packets()?;
+    match benchmark {
+        Benchmark::Uncontended { network: true, .. } => {
+            network::delay_packets(network::ROUND_TRIP)?
+        }
+        Benchmark::Features => network::delay_packets(features::ROUND_TRIP)?,
+        _ => {}
     }
     let _awake = settings.awake.then(Awake::start).transpose()?;
     let report = match benchmark {
@@ -132,6 +141,8 @@ fn run(
         Benchmark::Mysql => mysql::measure(&settings),
         Benchmark::Semaphore(options) => semaphore::measure(&options, &settings),
         Benchmark::Stall(options) => stall::measure(&options, &settings),
+        #[cfg(target_os = "linux")]
+        Benchmark::Features => features::measure(&settings),
         Benchmark::Worker { kind, urls } => return worker::serve(kind, &urls, settings.threads),
         Benchmark::Spin => return awake::spin(),
     };

@@ -1,4 +1,4 @@
-//! Simulates a network with a 1 ms round trip on a single machine.
+//! Simulates network latency on a single machine.
 //!
 //! Delaying IP packets also delays TCP acknowledgments, so Nagle's algorithm waits for them as it
 //! would on a real network, whereas a TCP proxy would acknowledge immediately. The packets are
@@ -17,23 +17,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::thread::set_current_timer_slack;
+use rustix::{process::geteuid, thread::set_current_timer_slack};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
 use crate::Failure;
+
+/// The round trip of `uncontended --network`.
+pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(1);
 
 /// Delays all packets that this process and its children send to 127.0.0.1.
 ///
 /// Call this before doing anything else, because it re-executes the benchmark in a new network
 /// namespace.
-pub(crate) fn delay_packets() -> Result<(), Failure> {
+pub(crate) fn delay_packets(round_trip: Duration) -> Result<(), Failure> {
     enter_namespace()?;
     let device = DeviceBuilder::new().name(DEVICE).mtu(MTU).build_sync();
     let input = Arc::new(device.map_err(|error| format!("cannot use /dev/net/tun: {error}"))?);
     let output = Arc::clone(&input);
     route_through_device()?;
     let (sender, packets) = channel();
-    spawn(move || receive(&input, &sender));
+    spawn(move || receive(&input, &sender, round_trip / 2));
     spawn(move || deliver(&output, &packets));
     Ok(())
 }
@@ -43,8 +46,14 @@ fn enter_namespace() -> Result<(), Failure> {
     if ip("link show up")?.is_empty() {
         return Ok(());
     }
-    let error = Command::new("unshare")
-        .args(["--map-root-user", "--net"])
+    let mut unshare = Command::new("unshare");
+    // PostgreSQL refuses to run as root, so root must remain able to switch users, and other users
+    // must not appear to be root.
+    if !geteuid().is_root() {
+        unshare.args(["--map-current-user", "--keep-caps"]);
+    }
+    let error = unshare
+        .arg("--net")
         .arg(env::current_exe()?)
         .args(env::args_os().skip(1))
         .exec();
@@ -94,12 +103,12 @@ struct Packet {
     bytes: Vec<u8>,
 }
 
-fn receive(device: &SyncDevice, packets: &Sender<Packet>) -> Result<(), Failure> {
+fn receive(device: &SyncDevice, packets: &Sender<Packet>, delay: Duration) -> Result<(), Failure> {
     let mut buffer = [0; MTU as usize];
     loop {
         let length = device.recv(&mut buffer)?;
         packets.send(Packet {
-            due: Instant::now() + ROUND_TRIP / 2,
+            due: Instant::now() + delay,
             bytes: buffer[..length].to_vec(),
         })?;
     }
@@ -115,7 +124,6 @@ fn deliver(device: &SyncDevice, packets: &Receiver<Packet>) -> Result<(), Failur
     Ok(())
 }
 
-const ROUND_TRIP: Duration = Duration::from_millis(1);
 const DEVICE: &str = "delay";
 /// Matches Ethernet. The size matters because Nagle's algorithm only delays partial segments.
 const MTU: u16 = 1500;
