@@ -2,7 +2,10 @@
 
 use redlock_testkit::{Fault, RequestKind};
 use redlocks::{Guard, LossReason, Redlock, Renewal, settings::RestartPolicy};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    task::yield_now,
+    time::{Instant, sleep, timeout},
+};
 
 use crate::support::{MS, Nodes, SECOND};
 
@@ -38,6 +41,25 @@ async fn holder_learns_of_loss_a_second_before_the_next_grant() {
         assert!(!guard.is_valid());
         assert!(next.await.unwrap().unwrap().is_some());
         assert_eq!(restarted.elapsed(), RestartPolicy::HEAD_START);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarts_are_noticed_while_the_clock_stands_still() {
+    for earlier_restarts in 0..3 {
+        let nodes = Nodes::new(1);
+        let guard = with_defaults(&nodes).lock("r").await.unwrap();
+        for count in 1..=earlier_restarts {
+            nodes.memory(0).crash();
+            nodes.memory(0).restart();
+            // Unlike sleeping, this lets the background task run without advancing the clock.
+            for _ in 0..100 {
+                yield_now().await;
+            }
+            assert_eq!(nodes.memory(0).calls().extend, count);
+        }
+        restart_empty(&nodes, 0);
+        assert_lost_promptly(&guard).await;
     }
 }
 
