@@ -39,10 +39,21 @@ impl BackendKind {
             "kubernetes" => Ok(Self::Kubernetes),
             scheme if is_redis(scheme) => Ok(Self::Redis),
             _ => Err(ConfigError::new(format!(
-                "missing or unknown URL scheme: expected {}",
+                "missing or unknown URL scheme{}: expected {}",
+                likely_cause(url),
                 enabled_schemes()
             ))),
         }
+    }
+}
+
+/// Describes text that commonly ends up where a scheme should be. The URL itself may contain a
+/// password, so it can't be quoted.
+fn likely_cause(url: &str) -> &'static str {
+    match url.trim_start().chars().next() {
+        Some('#') => " (remove the comment)",
+        Some('"' | '\'' | '“' | '‘' | '[') => " (remove the quotes or brackets)",
+        _ => "",
     }
 }
 

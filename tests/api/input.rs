@@ -22,11 +22,32 @@ fn lookalike_key_prefix_is_rejected() {
         build("app:\r").unwrap_err().to_string(),
         r#"the key prefix "app:\r" contains a carriage return (U+000D): remove it"#
     );
-    for prefix in [" ", "app: ", "\u{feff}app:", "\"app:\"", "“app:”", "a\0"] {
+    for prefix in [
+        " ",
+        "app: ",
+        "\u{feff}app:",
+        "\"app:\"",
+        "“app:”",
+        "a\0",
+        "app: # live",
+    ] {
         assert!(matches!(build(prefix), Err(Error::Config(_))), "{prefix:?}");
     }
-    for prefix in ["my app:", "bob's:", "e\u{301}:", "दुकान:"] {
+    for prefix in ["my app:", "bob's:", "team #1:", "e\u{301}:", "दुकान:"] {
         assert_eq!(build(prefix).unwrap().key_prefix(), prefix);
+    }
+}
+
+#[test]
+fn text_around_url_is_named_in_the_error() {
+    for (urls, remedy) in [
+        ("redis://a # live", "remove the comment"),
+        ("“redis://a”", "remove the quotes"),
+        ("\"redis://a", "remove the quotes"),
+        ("[\"redis://a\"]", "brackets"),
+    ] {
+        let error = redlocks::open(urls).unwrap_err().to_string();
+        assert!(error.contains(remedy), "{error}");
     }
 }
 

@@ -220,7 +220,8 @@ type Detected = tokio::sync::watch::Receiver<Option<Instant>>;
 
 /// Completes the sentence after the node's label, in the error for a call that timed out.
 pub(super) const PAUSE_REASON: &str = "has just started or been replaced, so it grants no locks for \
-    a second: on a throwaway server, skip the wait with restart_policy=trust in the URL";
+    a second: allow more time, or on a throwaway server, skip the wait with restart_policy=trust \
+    in the URL";
 
 /// How often a holder checks whether its connection has closed.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
