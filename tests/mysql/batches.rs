@@ -151,14 +151,19 @@ async fn longest_names_survive_batching() {
 }
 
 /// Covers records that are absent and present, at the start, in the middle and at the end of the
-/// batch. MyISAM can't roll back a statement, so it must get single swaps.
+/// batch. MyISAM can't roll back a statement, so it must get single swaps, and a hand-written
+/// migration may allow NULLs.
 #[tokio::test]
 async fn record_taken_after_read_leaves_nothing_held() {
     let server = Arc::new(MySql::start().unwrap());
     create_table(&server, &server.url());
-    for engine in ["InnoDB", "MyISAM"] {
+    for table in [
+        "ENGINE = InnoDB",
+        "MODIFY data LONGBLOB NULL",
+        "ENGINE = MyISAM",
+    ] {
         for taken in (0..6).map(name) {
-            let reset = format!("DELETE FROM redlocks; ALTER TABLE redlocks ENGINE = {engine}");
+            let reset = format!("DELETE FROM redlocks; ALTER TABLE redlocks {table}");
             server.sql(&reset).unwrap();
             let (node, watch) = open_watched(&server);
             use_once(&node, [0, 2, 4]).await;
@@ -171,11 +176,11 @@ async fn record_taken_after_read_leaves_nothing_held() {
             let vote = acquire_all(&node, &set(0..6)).await.unwrap();
             assert!(
                 matches!(vote, Vote::Refused(_)),
-                "{engine}, {taken}: {vote:?}"
+                "{table}, {taken}: {vote:?}"
             );
-            assert_eq!(held(&server), 0, "{engine}, {taken}");
+            assert_eq!(held(&server), 0, "{table}, {taken}");
             let released = node.release(resource(&taken), &token("theirs")).await;
-            assert_eq!(released.unwrap(), Vote::granted(), "{engine}, {taken}");
+            assert_eq!(released.unwrap(), Vote::granted(), "{table}, {taken}");
         }
     }
 }
@@ -228,6 +233,34 @@ async fn blocked_row_does_not_keep_rest_of_batch_locked() {
     select! {
         () = blocked => {}
         () = wait_until("the acquire waits without locking other rows", others_are_unlocked) => {}
+    }
+}
+
+/// An insert can't skip a locked gap, so the batch waits with its own rows locked.
+#[tokio::test]
+async fn waiting_batch_does_not_lock_unrelated_rows() {
+    let server = MySql::start().unwrap();
+    let node = open(&server.url());
+    use_once(&node, 1..16).await;
+    server.sql("ANALYZE TABLE redlocks").unwrap();
+    let lock_gap = format!(
+        "SELECT 1 FROM redlocks WHERE id = {} FOR UPDATE",
+        key_literal(&name(0))
+    );
+    let _transaction = begin_with(&server, &lock_gap).await;
+
+    let names = set(0..12);
+    let blocked = async {
+        loop {
+            acquire_all(&node, &names).await.unwrap_err();
+        }
+    };
+    // Four records are unrelated, as is the table's identity.
+    let unlocked = "SELECT COUNT(*) FROM redlocks FOR UPDATE SKIP LOCKED";
+    let only_own_rows_are_locked = async || server.sql(unlocked).unwrap() == "5";
+    select! {
+        () = blocked => {}
+        () = wait_until("the batch waits with only its own rows locked", only_own_rows_are_locked) => {}
     }
 }
 
