@@ -10,17 +10,18 @@
 //! | Dedicated | Reconnect once it has closed | Nothing |
 //! | Borrowed, or a cluster | Probe each master that has locks | Probe unless it was just done |
 //!
-//! A paused node delays the reply rather than the request. Requests therefore stay in order, and a
-//! probe can share a round trip with the acquire that it vouches for.
+//! A node that knows of a pause delays the acquire, so that a process that exits in the meantime
+//! leaves no key behind. A probe shares a round trip with the acquire that it vouches for, so it can
+//! also reveal a pause too late for that, and the node then delays the reply.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
     future::join_all,
     stream::{self, BoxStream},
 };
-use redlock_core::{Delivery, NodeError, Operation, Reply, Request, Resource, Vote};
+use redlock_core::{Delivery, FailureKind, NodeError, Operation, Reply, Request, Resource, Vote};
 use tokio::{
     runtime::Handle,
     time::{Instant, sleep_until, timeout},
@@ -71,9 +72,34 @@ impl<C: Connection> Node<C> {
             probed.map_err(|error| error.with_delivery(Delivery::Unknown))?;
         }
         if let Some(until) = self.restarts.paused_until(slot) {
-            Box::pin(sleep_until(until)).await;
+            let held_back = Box::pin(self.hold_back_grant(slot, until)).await;
+            held_back.map_err(|error| error.with_delivery(Delivery::Unknown))?;
         }
         Ok(reply)
+    }
+
+    /// Waits until the server may be sent `request`.
+    pub(super) async fn wait_out_pause(&self, request: &Request) {
+        if matches!(request.operation, Operation::Acquire { .. })
+            && let Some(until) = self.restarts.paused_until(self.slot(request.resource()))
+        {
+            Box::pin(sleep_until(until)).await;
+        }
+    }
+
+    /// Waits until a grant may be reported, and fails if another restart may have deleted its key.
+    /// The client doesn't watch a lock that it hasn't received yet, so it would have no head start.
+    async fn hold_back_grant(&self, slot: u16, until: Instant) -> Result<(), NodeError> {
+        let detected = self.restarts.subscribe();
+        sleep_until(until).await;
+        if let Some(probe) = self.restarts.due_probe(slot, Duration::ZERO) {
+            self.probe(&probe).await?;
+        }
+        if detected.has_changed().unwrap_or(true) {
+            let error = NodeError::new(Arc::clone(&self.config.label), FailureKind::Closed);
+            return Err(error.with_source("the server restarted again"));
+        }
+        Ok(())
     }
 
     /// Connects and waits out any pause, so that it doesn't count against the node timeout.

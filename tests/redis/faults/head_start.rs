@@ -1,15 +1,19 @@
 //! Verifies what the default restart policy costs, and when it stays out of the way, using real
 //! Redis servers. `locks::head_start` covers mutual exclusion.
 
-use std::time::{Duration, Instant};
+use std::{
+    pin::pin,
+    time::{Duration, Instant},
+};
 
 use futures::future::try_join_all;
+use redlock_testkit::NodeExt;
 use redlocks::{
     Guard, Redlock,
-    node::LockNode,
+    node::{Delivery, LockNode, Vote},
     redis_rs::{
         RedisNode,
-        redis::{Client, aio::ConnectionManager},
+        redis::{self, Client, aio::ConnectionManager},
     },
     settings::RestartPolicy,
 };
@@ -22,7 +26,7 @@ use redlocks_tests::{
 };
 use tokio::time::sleep;
 
-use crate::support::ttl;
+use crate::support::{exists, resource, token, ttl};
 
 fn with_head_start(node: AnyNode) -> AnyNode {
     node.restart_policy(RestartPolicy::HeadStart).unwrap()
@@ -96,6 +100,64 @@ fn is_immediate(connect: impl Future) -> bool {
     let mut connect = std::pin::pin!(connect);
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     (0..20).any(|_| connect.as_mut().poll(&mut context).is_ready())
+}
+
+// Otherwise, a process that reached its quorum elsewhere and exited would leave the key behind.
+each_adapter!(paused_node_sets_no_key);
+async fn paused_node_sets_no_key(adapter: Adapter) {
+    let mut server = Server::start().unwrap();
+    let node = with_head_start(adapter.node(&server));
+    node.check().await.unwrap();
+    server.restart().unwrap();
+    let restarted = Instant::now();
+    let (name, mine) = (resource("r"), token("mine"));
+    wait_until("the node reconnects", async || {
+        node.inspect(&name).await.is_ok()
+    })
+    .await;
+
+    let acquire = node.acquire(&name, &mine, ttl(60_000));
+    let key_is_set = async {
+        wait_until("the key is set", async || exists(&server, "r")).await;
+        restarted.elapsed()
+    };
+    let (vote, elapsed) = tokio::join!(acquire, key_is_set);
+    assert_eq!(vote.unwrap(), Vote::granted());
+    assert!(elapsed >= RestartPolicy::HEAD_START, "{elapsed:?}");
+}
+
+#[tokio::test]
+async fn grant_that_is_held_back_through_a_second_restart_fails() {
+    let mut server = Server::start().unwrap();
+    let client = Client::open(server.url()).unwrap();
+    let mut manager = ConnectionManager::new(client).await.unwrap();
+    let node = RedisNode::new(manager.clone()).unwrap();
+    let (name, mine) = (resource("r"), token("mine"));
+    node.acquire(&name, &mine, ttl(60_000)).await.unwrap();
+    // The application's own commands make the manager reconnect, which the node doesn't notice.
+    let mut restart = async |server: &mut Server| {
+        server.restart().unwrap();
+        while redis::cmd("PING").exec_async(&mut manager).await.is_err() {}
+    };
+    restart(&mut server).await;
+    // The node trusts its last probe for 200 ms.
+    sleep(250 * MS).await;
+
+    let mut acquire = pin!(node.acquire(&name, &mine, ttl(60_000)));
+    let is_paused = async || format!("{:?}", node.info()).contains("just started");
+    let held_back = async {
+        wait_until("the node has found the first restart", is_paused).await;
+        // Replies arrive in order, so the grant has been received by the time this completes.
+        node.inspect(&name).await.unwrap();
+    };
+    tokio::select! {
+        biased;
+        vote = &mut acquire => panic!("the grant was not held back: {vote:?}"),
+        () = held_back => {}
+    }
+    restart(&mut server).await;
+    let error = acquire.await.unwrap_err();
+    assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
 }
 
 each_adapter!(persistent_server_keeps_its_locks_through_a_restart);
