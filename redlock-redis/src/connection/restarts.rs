@@ -38,8 +38,9 @@ pub(crate) struct Process {
 
 /// The means to ask one master for its identity.
 pub(crate) struct Probe {
-    /// A key that the master stores and the user may access.
-    pub(crate) key: Resource,
+    /// The key that was locked last, which the user may access. Older keys are more likely to have
+    /// moved to another master.
+    pub(crate) key: Mutex<Resource>,
     /// The request in flight, which concurrent callers share. The backup node has its own, because
     /// it must not wait for a task on the application's runtime.
     pub(crate) request: LazyConnection<()>,
@@ -49,6 +50,8 @@ pub(crate) struct Probe {
 #[derive(Default)]
 struct State {
     masters: Vec<Master>,
+    /// Every process that has identified itself in the latest handshake or since.
+    seen: Vec<ServerId>,
     /// Whether a server was unavailable just before the latest handshake, or during it.
     had_outage: bool,
     /// When a client with held locks last checked the connection.
@@ -74,10 +77,22 @@ impl Restarts {
         let mut known = std::mem::take(&mut state.masters);
         let had_outage = state.had_outage;
         state.had_outage = masters.iter().any(|(_, process)| process.is_none());
+        state.seen = masters
+            .iter()
+            .filter_map(|&(_, process)| Some(process?.id))
+            .collect();
         let mut has_restarted = false;
         for (slots, process) in masters {
-            let mut master = match known.iter().position(|master| master.slots == slots) {
-                Some(index) => known.swap_remove(index),
+            // Resharding changes a master's slots, but it must still be probed for its locks.
+            let is_same = |master: &Master| {
+                master.slots == slots
+                    || process.is_some_and(|process| master.id == Some(process.id))
+            };
+            let mut master = match known.iter().position(is_same) {
+                Some(index) => Master {
+                    slots,
+                    ..known.swap_remove(index)
+                },
                 None => Master::new(slots),
             };
             if let Some(process) = process {
@@ -97,6 +112,8 @@ impl Restarts {
     pub(crate) fn on_probe(&self, slot: u16, process: Option<Process>) {
         let mut state = locked(&self.state);
         let had_outage = state.had_outage;
+        let unseen = process.filter(|process| !state.seen.contains(&process.id));
+        state.seen.extend(unseen.map(|process| process.id));
         let Some(master) = state.master(slot) else {
             return;
         };
@@ -117,13 +134,19 @@ impl Restarts {
         };
         let expires_at = Instant::now().checked_add(ttl.get());
         master.has_locks_until = master.has_locks_until.max(expires_at);
-        master.probe.get_or_insert_with(|| {
+        let probe = master.probe.get_or_insert_with(|| {
             Arc::new(Probe {
-                key: key.clone(),
+                key: Mutex::new(key.clone()),
                 request: LazyConnection::default(),
                 backup_request: LazyConnection::default(),
             })
         });
+        locked(&probe.key).clone_from(key);
+    }
+
+    /// Returns `true` if `process` has identified itself in the latest handshake or since.
+    pub(crate) fn has_seen(&self, process: &Process) -> bool {
+        locked(&self.state).seen.contains(&process.id)
     }
 
     /// Returns the probe for the master of `slot`, if it hasn't been seen within `max_age`.

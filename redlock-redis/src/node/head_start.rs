@@ -21,7 +21,9 @@ use futures::{
     future::join_all,
     stream::{self, BoxStream},
 };
-use redlock_core::{Delivery, FailureKind, NodeError, Operation, Reply, Request, Resource, Vote};
+use redlock_core::{
+    Delivery, FailureKind, NodeError, Operation, Reply, Request, Resource, Vote, locked,
+};
 use tokio::{
     runtime::Handle,
     time::{Instant, sleep_until, timeout},
@@ -197,7 +199,7 @@ impl<C: Connection> Node<C> {
             &probe.request
         };
         request.take_if(|()| true);
-        let start = |provider| self.clone().run_probe(probe.key.clone(), provider);
+        let start = |provider| self.clone().run_probe(locked(&probe.key).clone(), provider);
         let max_wait = self.config.connect_timeout;
         let max_wait = max_wait.saturating_add(self.config.response_timeout);
         request.get(&self.config.label, max_wait, start).await
@@ -208,6 +210,9 @@ impl<C: Connection> Node<C> {
             Ok(process) => process,
             Err(error) => return provider.fail(error),
         };
+        // If another known master responds, the key's slot has moved since the last handshake.
+        let is_cluster = self.config.connector.is_cluster();
+        let process = process.filter(|process| !(is_cluster && self.restarts.has_seen(process)));
         self.restarts.on_probe(self.slot(&key), process);
         provider.ready(());
         // The result must not keep the node and its connection alive.

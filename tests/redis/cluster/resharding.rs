@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::{TryFutureExt, future::join_all};
+use futures::{FutureExt, StreamExt, TryFutureExt, future::join_all};
 use redlock_testkit::NodeExt;
 use redlocks::{
     Retry,
@@ -11,6 +11,7 @@ use redlocks::{
         fred::prelude::{Builder, ClientLike, Config, KeysInterface},
     },
     node::{LockNode, Resource, Token, Vote},
+    settings::RestartPolicy,
 };
 use redlocks_tests::{
     Adapter,
@@ -21,7 +22,10 @@ use redlocks_tests::{
 };
 use tokio::time::{sleep, timeout};
 
-use crate::managed::support::{cluster_url, has_subscriber, hour, redlock};
+use crate::{
+    managed::support::{cluster_url, has_subscriber, hour, redlock},
+    support::cluster::{grants_lock_on, name_on, partial_coverage_cluster},
+};
 
 /// A slot migration in progress.
 struct Migration<'a> {
@@ -227,4 +231,23 @@ async fn assert_held_lock_is_refused(
         let (vote, ()) = tokio::join!(node.acquire(&held, &other, hour()), redirected());
         assert!(matches!(vote, Ok(Vote::Refused(_))), "{vote:?}");
     }
+}
+
+each_adapter!(moved_slot_is_not_mistaken_for_a_restart);
+async fn moved_slot_is_not_mistaken_for_a_restart(adapter: Adapter) {
+    let cluster = partial_coverage_cluster();
+    let node = adapter.open(&cluster_url(&cluster));
+    let node = node.restart_policy(RestartPolicy::HeadStart).unwrap();
+    let moved = name_on(&cluster, 0);
+    assert!(grants_lock_on(&node, &moved).await);
+    cluster.move_slot(cluster.slot(&moved).unwrap(), 1).unwrap();
+    let stayed = name_on(&cluster, 0);
+
+    for name in [&stayed, &moved, &stayed, &moved] {
+        // Each acquire then probes the master again.
+        sleep(Duration::from_millis(500)).await;
+        assert!(grants_lock_on(&node, name).await);
+    }
+    let restart = node.restarts().unwrap().next().now_or_never();
+    assert_eq!(restart, None);
 }
