@@ -13,7 +13,7 @@ use redlocks_tests::{
 };
 use tokio::task::spawn_blocking;
 
-use crate::support::{RECOVERY_TIMEOUT, assert_eventually, grants_lock};
+use crate::support::{RECOVERY_TIMEOUT, assert_eventually, grants_lock, resource};
 
 /// The client user from the Sentinel manual, which may not subscribe.
 const MANUAL_RULES: &str = "-@all +auth +client|getname +client|id +client|setname +command +hello \
@@ -24,8 +24,8 @@ const MANUAL_RULES: &str = "-@all +auth +client|getname +client|id +client|setna
 const DOCUMENTED_RULES: &str = "-@all +sentinel|get-master-addr-by-name +sentinel|master \
     +subscribe +ping &+switch-master &+try-failover";
 
-each_adapter!(outgoing_master_grants_no_locks_until_failover_is_aborted);
-async fn outgoing_master_grants_no_locks_until_failover_is_aborted(adapter: Adapter) {
+each_adapter!(outgoing_master_grants_no_locks_until_failover_has_stalled);
+async fn outgoing_master_grants_no_locks_until_failover_has_stalled(adapter: Adapter) {
     let deployment = spawn_blocking(|| Sentinel::start(1, 3).unwrap());
     let mut deployment = deployment.await.unwrap();
     let one_channel = format!("{MANUAL_RULES} +subscribe &+switch-master");
@@ -38,20 +38,17 @@ async fn outgoing_master_grants_no_locks_until_failover_is_aborted(adapter: Adap
     let granting = async || join_all(nodes.iter().map(|node| grants_lock(node))).await;
     assert_eventually(TEST_TIMEOUT, async || granting().await == [true; 4]).await;
 
-    let leader = &deployment.sentinels()[2];
-    start_endless_failover(leader).await;
+    start_endless_failover(&deployment.sentinels()[2]).await;
     // The deadline is short because a subscribed node also polls, every ten seconds.
-    let deadline = Duration::from_secs(5);
-    assert_eventually(deadline, async || granting().await == [false; 4]).await;
-    assert_eventually(TEST_TIMEOUT, async || {
-        let error = nodes[0].connect().unwrap().await.err();
+    let is_refused = &async |node: &AnyNode| {
+        let error = node.inspect(&resource("r")).await.err();
         error.is_some_and(|error| {
             !error.kind().is_permanent() && error.to_string().contains("failover is in progress")
         })
-    })
-    .await;
+    };
+    let refusal = |node| assert_eventually(Duration::from_secs(5), move || is_refused(node));
+    join_all(nodes.iter().map(refusal)).await;
 
-    set(leader, &["failover-timeout", "1"]);
     assert_eventually(RECOVERY_TIMEOUT, async || granting().await == [true; 4]).await;
 }
 
