@@ -35,7 +35,8 @@ impl Release {
     /// # Errors
     ///
     /// Returns [`Error::Lost`] if the responses prove that the key was no longer on a quorum of
-    /// nodes even though the guard was still valid.
+    /// nodes even though the guard was still valid. That includes the responses to a renewal, which
+    /// may arrive between your last check and the release.
     ///
     /// A release that executes twice is refused the second time, so a refusal only counts as proof
     /// if the node supports [`AtMostOnce`](crate::Capability::AtMostOnce). Such a node may still

@@ -3,7 +3,7 @@
 
 use std::thread;
 
-use redlocks::{Error, LossReason, Renewal, blocking};
+use redlocks::{Error, LossReason, Renewal, blocking, settings::RestartPolicy};
 
 use super::support::{LONG, MS, Nodes, SECOND};
 
@@ -70,6 +70,10 @@ fn run_returns_an_error_if_the_lock_expires() {
 #[test]
 fn run_reports_a_loss_that_only_the_release_detects() {
     let nodes = Nodes::new();
+    // Otherwise, the holder would check its lock as soon as the nodes restart.
+    nodes
+        .all()
+        .for_each(|node| node.restart_policy(RestartPolicy::Trust));
     let lock = nodes.redlock_with_long_ttl().lock_options("r");
     let result = lock.run(|guard| {
         nodes.wipe_majority();

@@ -1,7 +1,9 @@
 //! Verifies the default restart policy against in-memory nodes, in virtual time.
 
+use std::time::Duration;
+
 use redlock_testkit::{Fault, RequestKind};
-use redlocks::{Guard, LossReason, Redlock, Renewal, settings::RestartPolicy};
+use redlocks::{Error, Guard, LossReason, Redlock, Renewal, settings::RestartPolicy};
 use tokio::{
     task::yield_now,
     time::{Instant, sleep, timeout},
@@ -41,6 +43,23 @@ async fn holder_learns_of_loss_a_second_before_the_next_grant() {
         assert!(!guard.is_valid());
         assert!(next.await.unwrap().unwrap().is_some());
         assert_eq!(restarted.elapsed(), RestartPolicy::HEAD_START);
+    }
+}
+
+/// `run` relies on this if the loss is detected just after its body has returned.
+#[tokio::test(start_paused = true)]
+async fn release_reports_a_loss_that_the_restart_check_found_first() {
+    for min_hold in [Duration::ZERO, 5 * SECOND] {
+        let nodes = Nodes::new(1);
+        let guard = with_defaults(&nodes)
+            .lock("r")
+            .min_hold(min_hold)
+            .await
+            .unwrap();
+        restart_empty(&nodes, 0);
+        assert_lost_promptly(&guard).await;
+        let result = guard.release().await.check();
+        assert!(matches!(result, Err(Error::Lost { .. })), "{result:?}");
     }
 }
 
