@@ -474,7 +474,7 @@ async fn listing_and_eviction_check_work_with_unknown_endpoints(adapter: Adapter
             .cmd::<()>(&["CONFIG", "SET", name, value])
             .unwrap();
     }
-    let node = adapter.cluster([cluster[0].url()]);
+    let node = adapter.cluster([cluster[0].url()]).allow_eviction();
     let held = acquire_locks(&node, 30).await;
     assert_eq!(list(&node, None).await.unwrap().0, held);
     assert!(reports_eviction(&node));

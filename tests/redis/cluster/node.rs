@@ -216,6 +216,8 @@ async fn eviction_check_covers_every_master(adapter: Adapter) {
         "{error}"
     );
     let node = adapter.cluster(cluster.urls());
+    assert!(!grants_lock_on(&node, "r").await);
+    let node = node.allow_eviction();
     assert!(grants_lock_on(&node, "r").await && reports_eviction(&node));
 }
 
