@@ -173,9 +173,10 @@ impl<C: Connection> Node<C> {
             return results.into_iter().collect();
         }
         self.restarts.on_watch();
-        // Don't use an open session, since that would suppress its health check.
+        // Don't use an open session, since that would suppress its health check. Don't await while
+        // holding it either: the client stops polling after its last lock, which would keep it open.
         if let ConnectionState::Ready(session) = self.session.state() {
-            if session.is_open().await {
+            if !session.is_closed() {
                 return Ok(());
             }
             session::discard(&self.session, &session);
