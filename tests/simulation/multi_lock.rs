@@ -7,7 +7,7 @@ use futures::{
     channel::oneshot,
     future::{Either, join_all, select},
 };
-use redlock_core::{Error, Guard, Moment, Redlock, Renewal, Retry};
+use redlock_core::{Error, Guard, Moment, Redlock, Renewal, RestartPolicy, Retry};
 use redlock_testkit::{MemoryNode, Network, SimClient, SimCluster, SimRandom, SimRuntime};
 use redlocks_tests::FLUSH_TIMEOUT;
 
@@ -45,11 +45,23 @@ pub(crate) enum Persistence {
     Off,
 }
 
+impl Persistence {
+    /// Turns off the head start for nodes that lose data, since it would hide the violations.
+    pub(crate) fn configure(self, cluster: &SimCluster) {
+        if self == Self::Off {
+            for node in cluster.nodes() {
+                node.restart_policy(RestartPolicy::Trust);
+            }
+        }
+    }
+}
+
 pub(crate) fn run(recorder: &Recorder, persistence: Persistence) {
     let sim = recorder.sim().clone();
     let random = sim.random();
     let ttl = random.between(MS * 50, MS * 300);
     let cluster = SimCluster::new(&sim, [1, 3, 3, 3, 4, 5][index(random, 6)]);
+    persistence.configure(&cluster);
     cluster.network(network(random, ttl));
     let clients: Vec<_> = (0..1 + index(random, 3)).map(|_| sim.client()).collect();
     let end = sim.now().saturating_add(ttl * 15);

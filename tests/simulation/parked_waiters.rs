@@ -57,6 +57,7 @@ fn run(recorder: &Recorder, persistence: Persistence) {
     let random = sim.random();
     let ttl = random.between(100 * MS, 300 * MS);
     let cluster = SimCluster::new(sim, [1, 3, 3, 5][index(random, 4)]);
+    persistence.configure(&cluster);
     cluster.network(network(random, ttl));
     let clients: Vec<_> = (0..1 + index(random, 2)).map(|_| sim.client()).collect();
     let end = sim.now().saturating_add(ttl * 15);
