@@ -5,7 +5,10 @@
 
 use std::error::Error;
 
-use redis_0_32::{self as redis, RedisError, aio::ConnectionManager};
+use redis_0_32::{
+    self as redis, RedisError,
+    aio::{ConnectionManager, ConnectionManagerConfig},
+};
 use redlocks::{
     Redlock,
     adapter::{ClientError, Command, Connection, Node, ServerError, Value},
@@ -17,8 +20,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let url = std::env::args()
         .nth(1)
         .unwrap_or("redis://127.0.0.1:6379".into());
-    // This stands in for your application's existing connection.
-    let manager = ConnectionManager::new(redis::Client::open(url)?).await?;
+    let manager = connect(&url).await?;
 
     let node = Node::new(ManagerAdapter(manager.clone()))?;
     let redlock = Redlock::builder().node(node).build()?;
@@ -27,6 +29,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .run(async |_| println!("sending the newsletter"))
         .await?;
     Ok(())
+}
+
+/// Stands in for your application's existing connection.
+pub async fn connect(url: &str) -> Result<ConnectionManager, RedisError> {
+    // A restart can lose locks, and holders only have a second to find out before the next one
+    // starts. The default backoff waits up to a minute between attempts to reconnect.
+    let config = ConnectionManagerConfig::new().set_max_delay(200); // milliseconds
+    ConnectionManager::new_with_config(redis::Client::open(url)?, config).await
 }
 
 /// An adapter for `ConnectionManager`. It doesn't support pub/sub, so waiters fall back to polling.

@@ -10,6 +10,7 @@ use futures::future::try_join_all;
 use redlock_testkit::NodeExt;
 use redlocks::{
     Guard, Redlock,
+    adapter::Node,
     node::{Delivery, LockNode, Vote},
     redis_rs::{
         RedisNode,
@@ -17,6 +18,7 @@ use redlocks::{
     },
     settings::RestartPolicy,
 };
+use redlocks_examples::custom_redis_client::{self, ManagerAdapter};
 use redlocks_tests::{
     Adapter,
     adapter::AnyNode,
@@ -24,7 +26,7 @@ use redlocks_tests::{
     server::{Options, Proxy, Server},
     timeouts::{self, HOUR, MS, wait_until},
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::support::{exists, resource, token, ttl};
 
@@ -225,6 +227,21 @@ async fn borrowed_connection_gets_a_few_probes_per_second() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn custom_client_example_reports_a_loss_soon_after_an_outage() {
+    let mut server = Server::start().unwrap();
+    let manager = custom_redis_client::connect(&server.url()).await.unwrap();
+    let redlock = client(Node::new(ManagerAdapter(manager)).unwrap());
+    let guard = redlock.lock("r").await.unwrap();
+    server.kill();
+    // By now, a manager with the default backoff is waiting a minute for its next attempt.
+    sleep(3000 * MS).await;
+    server.restart().unwrap();
+    let loss = timeout(20_000 * MS, guard.lost()).await;
+    loss.expect("the holder is still waiting to reconnect");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn holder_backs_off_after_a_long_outage() {
     let mut server = Server::start().unwrap();
     let node = with_head_start(Adapter::REDIS_RS.node(&server));
@@ -241,7 +258,7 @@ async fn holder_backs_off_after_a_long_outage() {
                 attempts += 1;
             }
         };
-        let _ = tokio::time::timeout(duration, accept).await;
+        let _ = timeout(duration, accept).await;
         attempts
     };
     assert!(count_attempts(Duration::from_secs(11)).await > 0);
@@ -252,7 +269,5 @@ async fn holder_backs_off_after_a_long_outage() {
 
     drop(listener);
     server.restart().unwrap();
-    tokio::time::timeout(timeouts::LONG, guard.lost())
-        .await
-        .unwrap();
+    timeout(timeouts::LONG, guard.lost()).await.unwrap();
 }
