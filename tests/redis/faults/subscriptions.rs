@@ -166,6 +166,9 @@ async fn subscribing_to_loading_server_is_not_a_permanent_error(adapter: Adapter
         assert!(!error.kind().is_permanent(), "{error}");
     }
     load_quickly(&server);
+    // Redis 6.2 loads at its own pace, which can take minutes on a busy machine.
+    let has_loaded = async || server.cmd::<u64>(&["DBSIZE"]).is_ok();
+    assert_eventually(10 * TEST_TIMEOUT, has_loaded).await;
     assert_eventually(TEST_TIMEOUT, async || subscribe(&node, "r").await.is_ok()).await;
 }
 
