@@ -26,11 +26,15 @@ use crate::{
 #[test]
 fn mutual_exclusion_holds_and_fencing_tokens_increase() {
     let mut grants = 0;
+    let mut violations = BTreeMap::new();
     for seed in 0..SEEDS {
         let history = run(seed, None);
-        assert_eq!(history.violation, None, "seed {seed}");
+        if let Some(violation) = history.violation {
+            violations.entry(violation).or_insert(seed);
+        }
         grants += history.grants;
     }
+    assert!(violations.is_empty(), "first seeds: {violations:?}");
     assert!(grants > 10 * SEEDS, "only {grants} locks were granted");
 }
 
@@ -59,7 +63,7 @@ enum InjectedBug {
     SweepDeletesCounters,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Violation {
     TwoHolders,
     NonIncreasingToken,
