@@ -1,18 +1,20 @@
-//! Adapts a Redis client that has no built-in support, in this case the `ConnectionManager` from
-//! `redis` 0.32.
+//! Adapts a Redis client that has no built-in support, in this case `redis` 0.32.
 //!
 //! `cargo run --example custom_redis_client --features other-client -- redis://127.0.0.1:6379`
 
-use std::error::Error;
+use std::{error::Error, sync::Arc, time::Duration};
 
 use redis_0_32::{
-    self as redis, RedisError,
-    aio::{ConnectionManager, ConnectionManagerConfig},
+    self as redis, Client, RedisError,
+    aio::{ConnectionLike, MultiplexedConnection},
 };
 use redlocks::{
     Redlock,
-    adapter::{ClientError, Command, Connection, Node, ServerError, Value},
-    node::FailureKind,
+    adapter::{
+        ClientError, Command, Connection, Connector, Node, Opened, ServerError, SharedConnector,
+        Value,
+    },
+    node::{FailureKind, async_trait},
 };
 
 #[tokio::main]
@@ -20,10 +22,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let url = std::env::args()
         .nth(1)
         .unwrap_or("redis://127.0.0.1:6379".into());
-    let manager = connect(&url).await?;
+    let client = Client::open(url)?;
 
-    let node = Node::new(ManagerAdapter(manager.clone()))?;
-    let redlock = Redlock::builder().node(node).build()?;
+    let redlock = Redlock::builder().node(node(client)?).build()?;
     redlock
         .lock("newsletter")
         .run(async |_| println!("sending the newsletter"))
@@ -31,20 +32,42 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Stands in for your application's existing connection.
-pub async fn connect(url: &str) -> Result<ConnectionManager, RedisError> {
-    // A restart can lose locks, and holders only have a second to find out before the next one
-    // starts. The default backoff waits up to a minute between attempts to reconnect.
-    let config = ConnectionManagerConfig::new().set_max_delay(200); // milliseconds
-    ConnectionManager::new_with_config(redis::Client::open(url)?, config).await
+/// Creates a node that opens its own connection using `client`.
+pub fn node(client: Client) -> Result<Node<Adapter<MultiplexedConnection>>, redlocks::Error> {
+    let connector: SharedConnector<_> = Arc::new(ClientConnector(client));
+    Node::new(connector)
 }
 
-/// An adapter for `ConnectionManager`. It doesn't support pub/sub, so waiters fall back to polling.
-#[derive(Clone)]
-#[expect(missing_debug_implementations, reason = "the manager has no `Debug`")]
-pub struct ManagerAdapter(pub ConnectionManager);
+/// Opens a connection whenever the node asks for one. It doesn't support pub/sub, so waiters fall
+/// back to polling.
+struct ClientConnector(Client);
 
-impl Connection for ManagerAdapter {
+#[async_trait]
+impl Connector<Adapter<MultiplexedConnection>> for ClientConnector {
+    fn label(&self) -> String {
+        self.0.get_connection_info().addr.to_string()
+    }
+
+    // Don't retry here. After a restart, holders only have a second to find out whether they have
+    // lost their locks, so the node reconnects on its own schedule and applies the timeout itself.
+    async fn connect(
+        &self,
+        _timeout: Duration,
+    ) -> Result<Opened<Adapter<MultiplexedConnection>>, ClientError> {
+        let connection = self.0.get_multiplexed_async_connection().await;
+        Ok(Opened::new(Adapter(connection.map_err(client_error)?)))
+    }
+
+    fn is_borrowed(&self) -> bool {
+        false
+    }
+}
+
+/// Sends the node's commands on one of the library's async connections.
+#[derive(Clone, Debug)]
+pub struct Adapter<C>(pub C);
+
+impl<C: ConnectionLike + Clone + Send + Sync + 'static> Connection for Adapter<C> {
     async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
         let mut request = redis::cmd(command.name());
         for argument in command.arguments() {

@@ -91,7 +91,7 @@ fn load_on_borrowed_connection_manager() {
         let config = ConnectionManagerConfig::new().set_response_timeout(None);
         let manager = ConnectionManager::new_with_config(client.clone(), config);
         let manager = manager.await.unwrap();
-        let node = RedisNode::new(manager.clone()).unwrap();
+        let node = RedisNode::borrow_unchecked(manager.clone()).unwrap();
         let service = client_with(node.subscribe_with(client).unwrap());
         let command = async || ping(manager.clone()).await;
         assert_survives_load(HEAVY, service, servers.urls(), stall(&servers), command).await;

@@ -114,7 +114,8 @@ async fn lock_stays_held_if_a_quorum_of_nodes_can_open_connections() {
     let cluster = Cluster::start().unwrap();
     let sentinels = Sentinel::start(1, 3).unwrap();
     let client = redis::Client::open(&*url).unwrap();
-    let borrowed = RedisNode::new(client.get_connection_manager().await.unwrap()).unwrap();
+    let borrowed =
+        RedisNode::borrow_unchecked(client.get_connection_manager().await.unwrap()).unwrap();
     let deadpool = deadpool_redis::Config::from_url(&url)
         .create_pool(None)
         .unwrap();

@@ -75,7 +75,7 @@ async fn add_node(builder: RedlockBuilder, client: &str, url: &str) -> Result<Re
         }
         "borrowed" => {
             let manager = ConnectionManager::new(Client::open(url)?).await?;
-            builder.node(RedisNode::new(manager)?.restart_policy(policy)?)
+            builder.node(RedisNode::borrow_unchecked(manager)?.restart_policy(policy)?)
         }
         other => return Err(format!("unknown client: {other}").into()),
     })

@@ -72,7 +72,7 @@ async fn open(mode: &str, urls: &[String]) -> Result<Redlock, Box<dyn Error>> {
                 let manager = redis::Client::open(url.as_str())?
                     .get_connection_manager()
                     .await?;
-                builder.node(RedisNode::new(manager)?)
+                builder.node(RedisNode::borrow_unchecked(manager)?)
             }
             _ => return Ok(redlocks::open(urls)?),
         };

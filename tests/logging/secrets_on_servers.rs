@@ -310,12 +310,14 @@ async fn redis_rs_clients_and_pools_leak_no_secret() {
     scanner.transcript.debug(&config);
     let manager = deadpool_redis::Manager::new(url.as_str()).unwrap();
     let pool = deadpool_redis::Pool::builder(manager).build().unwrap();
-    let no_timeout = redis::AsyncConnectionConfig::new().set_connection_timeout(None);
-    let connection = client.get_multiplexed_async_connection_with_config(&no_timeout);
+    let settings = redis::aio::ConnectionManagerConfig::new()
+        .set_connection_timeout(None)
+        .set_number_of_retries(0);
+    let connection = client.get_connection_manager_with_config(settings);
     let nodes = [
         RedisNode::new(config),
         RedisNode::new(client.clone()),
-        RedisNode::new(connection.await.unwrap()),
+        RedisNode::borrow_unchecked(connection.await.unwrap()),
         RedisNode::new(pool).and_then(|node| node.subscribe_with(client)),
     ];
 

@@ -35,7 +35,7 @@ async fn borrowed_connection_rejects_quarantine_and_durability() {
         .get_async_connection()
         .await
         .unwrap();
-    let node = RedisNode::new(connection).unwrap();
+    let node = RedisNode::borrow_unchecked(connection).unwrap();
     for error in [
         node.clone()
             .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) })

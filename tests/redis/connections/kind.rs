@@ -25,7 +25,6 @@ pub(crate) enum Kind {
     RedisClient,
     /// Paired with a `Client` for notifications.
     ConnectionManager,
-    MultiplexedConnection,
     ClusterConnection,
     /// Paired with a `Client` for notifications.
     Deadpool,
@@ -54,12 +53,6 @@ impl Kind {
         let redis = |node: RedisNode| configure(node, timeouts, policy);
         let fred = |node: FredNode| configure(node, timeouts, policy);
         let is_long = timeouts == Timeouts::Long;
-        let mut connection = AsyncConnectionConfig::new();
-        if is_long {
-            connection = connection
-                .set_connection_timeout(None)
-                .set_response_timeout(None);
-        }
         match self {
             Self::RedisUrl => redis(RedisNode::open(url)?),
             Self::RedisClient => redis(RedisNode::new(Client::open(url)?)?),
@@ -74,12 +67,7 @@ impl Kind {
                 }
                 let client = Client::open(url)?;
                 let manager = ConnectionManager::new_with_config(client.clone(), config).await?;
-                redis(RedisNode::new(manager)?.subscribe_with(client)?)
-            }
-            Self::MultiplexedConnection => {
-                let client = Client::open(url)?;
-                let opened = client.get_multiplexed_async_connection_with_config(&connection);
-                redis(RedisNode::new(opened.await?)?)
+                redis(RedisNode::borrow_unchecked(manager)?.subscribe_with(client)?)
             }
             Self::ClusterConnection => {
                 // The default retry backoff grows to minutes.
@@ -91,11 +79,17 @@ impl Kind {
                         .connection_timeout(LONG_TIMEOUT)
                         .response_timeout(LONG_TIMEOUT);
                 }
-                redis(RedisNode::new(
+                redis(RedisNode::borrow_unchecked(
                     builder.build()?.get_async_connection().await?,
                 )?)
             }
             Self::Deadpool => {
+                let mut connection = AsyncConnectionConfig::new();
+                if is_long {
+                    connection = connection
+                        .set_connection_timeout(None)
+                        .set_response_timeout(None);
+                }
                 let manager = deadpool_redis::Manager::new_with_config(url, connection)?;
                 let pool = deadpool_redis::Pool::builder(manager).build()?;
                 redis(RedisNode::new(pool)?.subscribe_with(Client::open(url)?)?)

@@ -17,7 +17,7 @@ use redlocks::{
     adapter::{ClientError, Command, Connection, Node, ServerCache, Value},
     redis_rs::RedisNode,
 };
-use redlocks_examples::custom_redis_client::ManagerAdapter;
+use redlocks_examples::custom_redis_client::Adapter;
 use redlocks_tests::{
     adapter::{TEST_TIMEOUT, clients::redis_client, cluster_url, with_test_timeouts},
     server::{Cluster, Server},
@@ -30,6 +30,8 @@ use tokio::{
 
 use crate::support::{HOUR, resource, token, ttl};
 
+type ManagerAdapter = Adapter<redis_0_32::aio::ConnectionManager>;
+
 #[tokio::test]
 async fn skipped_reply_on_connection_manager_grants_nothing() {
     let server = Server::start().unwrap();
@@ -39,7 +41,7 @@ async fn skipped_reply_on_connection_manager_grants_nothing() {
     let client = redis_client(&server);
     let manager = client.get_connection_manager_with_config(config);
     let manager = manager.await.unwrap();
-    let node = with_test_timeouts(RedisNode::new(manager.clone()).unwrap());
+    let node = with_test_timeouts(RedisNode::borrow_unchecked(manager.clone()).unwrap());
     assert_skipped_reply_grants_nothing(&server, node, move |name, args| {
         let mut manager = manager.clone();
         async move { drop(redis::cmd(name).arg(&args).exec_async(&mut manager).await) }
@@ -51,7 +53,7 @@ async fn skipped_reply_on_connection_manager_grants_nothing() {
 async fn skipped_reply_on_custom_adapter_grants_nothing() {
     let server = Server::start().unwrap();
     let connection = custom_adapter(&server).await;
-    let node = with_test_timeouts(Node::new(connection.clone()).unwrap());
+    let node = with_test_timeouts(Node::borrow_unchecked(connection.clone()).unwrap());
     assert_skipped_reply_grants_nothing(&server, node, move |name, [first, second]| {
         let connection = connection.clone();
         let command = Command::new(name).arg(first).arg(second);
@@ -90,7 +92,7 @@ async fn resubscribing_cluster_connection_neither_grants_nor_renews() {
         for channel in ["{shop}:news", "{shop}:alerts"] {
             connection.subscribe(channel).await.unwrap();
         }
-        let node = with_test_timeouts(RedisNode::new(connection.clone()).unwrap());
+        let node = with_test_timeouts(RedisNode::borrow_unchecked(connection.clone()).unwrap());
         node.check().await.unwrap();
         let mut application = JoinSet::new();
         for _ in 0..8 {
@@ -275,7 +277,7 @@ fn independent_client(url: &str) -> Redlock {
 
 async fn custom_adapter(server: &Server) -> ManagerAdapter {
     let client = redis_0_32::Client::open(server.url()).unwrap();
-    ManagerAdapter(client.get_connection_manager().await.unwrap())
+    Adapter(client.get_connection_manager().await.unwrap())
 }
 
 async fn keep_writing(mut connection: impl ConnectionLike) {
@@ -304,7 +306,10 @@ impl Replaying {
             connection: custom_adapter(server).await,
             replies: Arc::default(),
         };
-        (this.clone(), with_test_timeouts(Node::new(this).unwrap()))
+        (
+            this.clone(),
+            with_test_timeouts(Node::borrow_unchecked(this).unwrap()),
+        )
     }
 
     fn replay_last_reply(&self) {

@@ -27,12 +27,6 @@ fn exhaustive_connection_manager() {
 
 #[test]
 #[ignore = "repeat"]
-fn exhaustive_multiplexed_connection() {
-    assert_survives_outages(Kind::MultiplexedConnection);
-}
-
-#[test]
-#[ignore = "repeat"]
 fn exhaustive_deadpool() {
     assert_survives_outages(Kind::Deadpool);
 }
@@ -106,25 +100,13 @@ fn assert_survives_outages(kind: Kind) {
 
 /// Returns the reason to skip `outage` for this kind of connection, if any.
 fn skip_reason(kind: Kind, outage: Outage) -> Option<&'static str> {
-    let is_borrowed = matches!(kind, Kind::ConnectionManager | Kind::MultiplexedConnection);
     match outage {
-        _ if !is_borrowed => None,
+        _ if kind != Kind::ConnectionManager => None,
         Outage::AbsentAtStart | Outage::WrongPassword => {
             Some("the application cannot connect, so it has no connection to lend")
         }
         Outage::Failover | Outage::DeadConnection | Outage::DeadConnectionWhileReading => {
             Some("the connection stays open, and only the application's client can replace it")
-        }
-        Outage::Killed
-        | Outage::Refused
-        | Outage::DisconnectMidReply
-        | Outage::LostReplies
-        | Outage::LostRequests
-        | Outage::LateRequest
-        | Outage::ClosedWhileIdle
-            if kind == Kind::MultiplexedConnection =>
-        {
-            Some("the connection closes, and this kind never reconnects")
         }
         _ => None,
     }

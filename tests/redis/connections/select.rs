@@ -29,14 +29,8 @@ async fn locks_stay_in_their_database_after_select() {
     for database in [0, 2] {
         let client = client(&server, database);
         let manager = manager(&client).await;
-        let node = RedisNode::new(manager.clone()).unwrap();
+        let node = RedisNode::borrow_unchecked(manager.clone()).unwrap();
         assert_unaffected_by_select(node, manager, &client).await;
-
-        let config = without_timeouts();
-        let connection = client.get_multiplexed_async_connection_with_config(&config);
-        let connection = connection.await.unwrap();
-        let node = RedisNode::new(connection.clone()).unwrap();
-        assert_unaffected_by_select(node, connection, &client).await;
 
         let info = client.get_connection_info().clone();
         let manager = Manager::new_with_config(info, without_timeouts()).unwrap();
@@ -92,7 +86,7 @@ async fn connection_that_has_already_switched_databases_is_refused() {
     let server = Server::start().unwrap();
     let mut manager = manager(&client(&server, 2)).await;
     select(&mut manager, 3).await;
-    let node = with_test_timeouts(RedisNode::new(manager.clone()).unwrap());
+    let node = with_test_timeouts(RedisNode::borrow_unchecked(manager.clone()).unwrap());
     let mine = token("mine");
     let error = node.acquire(resource("r"), &mine, ttl(HOUR)).await;
     let error = error.unwrap_err();

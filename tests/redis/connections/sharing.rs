@@ -35,27 +35,7 @@ async fn locks_share_application_connection_manager() {
         .exec_async(&mut manager)
         .await
         .unwrap();
-    let node = RedisNode::new(manager).unwrap();
-    use_lock(node.connect_timeout(LONG).response_timeout(LONG)).await;
-    assert_connection_is_shared(&monitor.finish(&server).unwrap());
-}
-
-#[tokio::test]
-async fn locks_share_application_multiplexed_connection() {
-    let server = Server::start().unwrap();
-    let monitor = Monitor::start(&server).unwrap();
-    let client = Client::open(server.url()).unwrap();
-    let config = without_timeouts();
-    let mut connection = client
-        .get_multiplexed_async_connection_with_config(&config)
-        .await
-        .unwrap();
-    redis::cmd("PING")
-        .arg(APP_MARKER)
-        .exec_async(&mut connection)
-        .await
-        .unwrap();
-    let node = RedisNode::new(connection).unwrap();
+    let node = RedisNode::borrow_unchecked(manager).unwrap();
     use_lock(node.connect_timeout(LONG).response_timeout(LONG)).await;
     assert_connection_is_shared(&monitor.finish(&server).unwrap());
 }

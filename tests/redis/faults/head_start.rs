@@ -10,7 +10,6 @@ use futures::future::try_join_all;
 use redlock_testkit::NodeExt;
 use redlocks::{
     Guard, Redlock,
-    adapter::Node,
     node::{Delivery, LockNode, Vote},
     redis_rs::{
         RedisNode,
@@ -18,7 +17,7 @@ use redlocks::{
     },
     settings::RestartPolicy,
 };
-use redlocks_examples::custom_redis_client::{self, ManagerAdapter};
+use redlocks_examples::custom_redis_client;
 use redlocks_tests::{
     Adapter,
     adapter::AnyNode,
@@ -133,7 +132,7 @@ async fn grant_that_is_held_back_through_a_second_restart_fails() {
     let mut server = Server::start().unwrap();
     let client = Client::open(server.url()).unwrap();
     let mut manager = ConnectionManager::new(client).await.unwrap();
-    let node = RedisNode::new(manager.clone()).unwrap();
+    let node = RedisNode::borrow_unchecked(manager.clone()).unwrap();
     let (name, mine) = (resource("r"), token("mine"));
     node.acquire(&name, &mine, ttl(60_000)).await.unwrap();
     // The application's own commands make the manager reconnect, which the node doesn't notice.
@@ -210,7 +209,7 @@ async fn holder_sends_nothing_on_a_healthy_dedicated_connection(adapter: Adapter
 async fn borrowed_connection_gets_a_few_probes_per_second() {
     let server = Server::start().unwrap();
     let manager = ConnectionManager::new(Client::open(server.url()).unwrap());
-    let redlock = client(RedisNode::new(manager.await.unwrap()).unwrap());
+    let redlock = client(RedisNode::borrow_unchecked(manager.await.unwrap()).unwrap());
     let _held = redlock.lock("held").await.unwrap();
     let started = Instant::now();
     let before = server.calls("info").unwrap();
@@ -229,8 +228,8 @@ async fn borrowed_connection_gets_a_few_probes_per_second() {
 #[ignore = "slow"]
 async fn custom_client_example_reports_a_loss_soon_after_an_outage() {
     let mut server = Server::start().unwrap();
-    let manager = custom_redis_client::connect(&server.url()).await.unwrap();
-    let redlock = client(Node::new(ManagerAdapter(manager)).unwrap());
+    let old_client = redis_0_32::Client::open(server.url()).unwrap();
+    let redlock = client(custom_redis_client::node(old_client).unwrap());
     let guard = redlock.lock("r").await.unwrap();
     server.kill();
     // By now, a manager with the default backoff is waiting a minute for its next attempt.

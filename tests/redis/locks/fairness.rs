@@ -83,7 +83,7 @@ async fn polling_waiter_is_not_starved_by_queued_waiters() {
     let servers = Servers::start(1).unwrap();
     let client = redis::Client::open(servers[0].url()).unwrap();
     let manager = redis::aio::ConnectionManager::new(client).await.unwrap();
-    let polling = Redlock::builder().node(RedisNode::new(manager).unwrap());
+    let polling = Redlock::builder().node(RedisNode::borrow_unchecked(manager).unwrap());
     let polling = polling
         .node_timeout(NODE_TIMEOUT)
         .ttl(LONG)
