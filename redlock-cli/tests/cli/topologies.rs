@@ -80,6 +80,23 @@ fn commands_work_with_sentinel_url() {
 }
 
 #[test]
+fn commands_work_during_stalled_sentinel_failover() {
+    let mut deployment = Sentinel::start(1, 1).unwrap();
+    let port = deployment.sentinels()[0].port();
+    let url = format!("redis-sentinel://127.0.0.1:{port}?sentinelServiceName=main");
+    let token = run(&url, &["lock", "held", "10m"]).stdout;
+    deployment.start_endless_failover().unwrap();
+    for args in [
+        &["run", "job", "--", "true"][..],
+        &["status", "held"],
+        &["unlock", "held", token.trim_end()],
+    ] {
+        let output = run(&url, args);
+        assert_eq!(output.code, Some(0), "{args:?}: {output:?}");
+    }
+}
+
+#[test]
 fn tls_works_with_private_ca_and_client_certificate() {
     let server = Options::new()
         .tls()

@@ -1,7 +1,10 @@
 //! Verifies against a real Sentinel deployment that a node avoids a master that `SENTINEL FAILOVER`
 //! is replacing.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::HashMap,
+    time::{Duration, Instant},
+};
 
 use futures::future::join_all;
 use redlock_core::LockNode;
@@ -9,7 +12,7 @@ use redlocks_tests::{
     Adapter,
     adapter::{AnyNode, TEST_TIMEOUT, sentinel_url},
     each_adapter,
-    server::{Sentinel, Server},
+    server::Sentinel,
 };
 use tokio::task::spawn_blocking;
 
@@ -35,10 +38,13 @@ async fn outgoing_master_grants_no_locks_until_failover_has_stalled(adapter: Ada
         open_as(adapter, &mut deployment, "manual", MANUAL_RULES),
         open_as(adapter, &mut deployment, "one_channel", &one_channel),
     ];
+    // With a longer timeout, a request would wait for the failover instead of reporting it.
+    let nodes = nodes.map(|node| node.connect_timeout(Duration::from_millis(500)));
     let granting = async || join_all(nodes.iter().map(|node| grants_lock(node))).await;
     assert_eventually(TEST_TIMEOUT, async || granting().await == [true; 4]).await;
 
-    start_endless_failover(&deployment.sentinels()[2]).await;
+    let deployment = spawn_blocking(|| deployment.start_endless_failover().map(|()| deployment));
+    let _deployment = deployment.await.unwrap().unwrap();
     // The deadline is short because a subscribed node also polls, every ten seconds.
     let is_refused = &async |node: &AnyNode| {
         let error = node.inspect(&resource("r")).await.err();
@@ -52,6 +58,49 @@ async fn outgoing_master_grants_no_locks_until_failover_has_stalled(adapter: Ada
     assert_eventually(RECOVERY_TIMEOUT, async || granting().await == [true; 4]).await;
 }
 
+each_adapter!(first_request_waits_until_failover_has_stalled);
+async fn first_request_waits_until_failover_has_stalled(adapter: Adapter) {
+    let mut deployment = Sentinel::start(1, 1).unwrap();
+    let node = open_as(adapter, &mut deployment, "documented", DOCUMENTED_RULES);
+    deployment.start_endless_failover().unwrap();
+    let start = Instant::now();
+    assert!(grants_lock(&node).await);
+    assert!(start.elapsed() >= Duration::from_secs(2));
+}
+
+each_adapter!(former_master_is_avoided_for_a_while_if_only_the_leader_has_switched);
+async fn former_master_is_avoided_for_a_while_if_only_the_leader_has_switched(adapter: Adapter) {
+    let mut deployment = Sentinel::start(1, 5).unwrap();
+    let node = open_as(adapter, &mut deployment, "documented", DOCUMENTED_RULES);
+    // No three sentinels will agree, so the node waits for the leader however slow it is.
+    deployment.sentinels()[3].kill();
+    deployment.sentinels()[4].kill();
+    // The leader can neither announce the new master nor demote the former one.
+    let mute = ["rename-command", "PUBLISH", "UNKNOWN"];
+    let mute = [["SENTINEL", "SET", Sentinel::NAME], mute].concat();
+    deployment.sentinels()[0].cmd::<()>(&mute).unwrap();
+    let keep_role = ["ACL", "SETUSER", "default", "-multi", "-slaveof"];
+    deployment.servers()[0].cmd::<()>(&keep_role).unwrap();
+
+    let start = Instant::now();
+    deployment.planned_failover().unwrap();
+    let leader = &deployment.sentinels()[0];
+    assert_eventually(TEST_TIMEOUT, async || {
+        let fields: HashMap<String, String> =
+            leader.cmd(&["SENTINEL", "MASTER", Sentinel::NAME]).unwrap();
+        !fields.contains_key("failover-state")
+    })
+    .await;
+
+    assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
+    let elapsed = start.elapsed();
+    assert!(
+        elapsed >= Duration::from_secs(3),
+        "granted after {elapsed:?}"
+    );
+    assert!(deployment.servers()[0].calls("set").unwrap() > 0);
+}
+
 /// Opens a node that authenticates to the sentinels as a new user with these ACL rules.
 fn open_as(adapter: Adapter, deployment: &mut Sentinel, user: &str, rules: &str) -> AnyNode {
     let command = format!("ACL SETUSER {user} on >secret resetchannels {rules}");
@@ -63,23 +112,4 @@ fn open_as(adapter: Adapter, deployment: &mut Sentinel, user: &str, rules: &str)
     adapter.open(&format!(
         "{url}&sentinelUsername={user}&sentinelPassword=secret"
     ))
-}
-
-/// Starts a failover that never promotes the replica, so the other sentinels don't hear of it.
-async fn start_endless_failover(leader: &Server) {
-    set(leader, &["rename-command", "SLAVEOF", "UNKNOWN"]);
-    set(leader, &["failover-timeout", "3600000"]);
-    assert_eventually(TEST_TIMEOUT, async || {
-        // Keep retrying, since the sentinel rejects or aborts the failover if the replica is slow.
-        let _ = leader.cmd::<()>(&["SENTINEL", "FAILOVER", Sentinel::NAME]);
-        let fields: HashMap<String, String> =
-            leader.cmd(&["SENTINEL", "MASTER", Sentinel::NAME]).unwrap();
-        fields.get("failover-state").map(String::as_str) == Some("wait_promotion")
-    })
-    .await;
-}
-
-fn set(sentinel: &Server, setting: &[&str]) {
-    let command = [&["SENTINEL", "SET", Sentinel::NAME], setting].concat();
-    sentinel.cmd::<()>(&command).unwrap();
 }

@@ -160,6 +160,30 @@ impl Sentinel {
         })
     }
 
+    /// Starts a planned failover that never promotes the replica. Only the last sentinel, which runs
+    /// it, knows about it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ServerError::NotConverged`] if there is no replica.
+    pub fn start_endless_failover(&self) -> Result<(), ServerError> {
+        let leader = &self.sentinels[self.sentinels.len() - 1];
+        let set = |setting: &[&str]| {
+            let command = [&["SENTINEL", "SET", Self::NAME], setting].concat();
+            leader.cmd::<()>(&command).ok()
+        };
+        wait::until([leader], "an endless failover", || {
+            set(&["rename-command", "SLAVEOF", "UNKNOWN"])?;
+            set(&["failover-timeout", "3600000"])?;
+            // Keep retrying, since the sentinel rejects or aborts the failover if the replica is
+            // slow.
+            let _ = leader.cmd::<()>(&["SENTINEL", "FAILOVER", Self::NAME]);
+            let fields: HashMap<String, String> =
+                leader.cmd(&["SENTINEL", "MASTER", Self::NAME]).ok()?;
+            (fields.get("failover-state")? == "wait_promotion").then_some(())
+        })
+    }
+
     /// Waits until the server on port `former` is no longer the master. During the wait, the
     /// sentinels replace a master that is unresponsive for half a second.
     ///
