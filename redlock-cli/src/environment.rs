@@ -51,7 +51,12 @@ fn check_variable_names() -> Result<(), Outcome> {
         let name = name.to_string_lossy();
         if input::trim(&name).starts_with("REDLOCK_") {
             let subject = format!("the variable name {name:?}");
-            input::check_name(subject, &name).map_err(Outcome::usage)?;
+            input::check_name(&subject, &name).map_err(Outcome::usage)?;
+            // Unlike a lock name, a variable name has no use for joiners or special spaces.
+            if let Some(stray) = name.chars().find(|c| !c.is_ascii() && !c.is_alphanumeric()) {
+                let message = format!("{subject} contains {stray:?}: remove it");
+                return Err(Outcome::usage(message));
+            }
         }
     }
     Ok(())
@@ -61,11 +66,7 @@ fn check_variable_names() -> Result<(), Outcome> {
 fn read_verbatim(variable: &str) -> Result<String, Outcome> {
     let value = env::var_os(variable).unwrap_or_default().into_string();
     let value = value.map_err(|_| Outcome::usage(format!("{variable} is not valid UTF-8")))?;
-    // Docker and systemd treat a comment at the end of a line as part of the value.
-    if value.contains(" #") {
-        let reason = "it contains a comment: move the comment to a line of its own";
-        return Err(invalid(variable, reason));
-    }
+    input::check_no_comment(variable, &value).map_err(Outcome::usage)?;
     Ok(value)
 }
 

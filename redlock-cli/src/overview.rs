@@ -247,8 +247,7 @@ impl LockSummary {
             duration.map(|duration| HumanDuration(duration).to_string())
         };
         [
-            // A name may contain line breaks and escape sequences.
-            Some(self.name.as_str().escape_debug().to_string()),
+            Some(escape_name(self.name.as_str())),
             oldest
                 .and_then(|hold| hold.holder.name())
                 .map(str::to_owned),
@@ -389,6 +388,35 @@ fn mark_host(mark: &Holder) -> Option<&str> {
 pub(crate) fn split_mark_label(label: &str) -> Option<(u128, &str)> {
     let (started, host) = label.split_once(',')?;
     Some((started.parse().ok()?, host))
+}
+
+/// Escapes line breaks, terminal sequences and invisible characters, so that the result can be
+/// pasted between `$'` and `'` in Bash.
+///
+/// Bash doesn't decode Rust's `\u{feff}`, and only decodes `\ufeff` in a UTF-8 locale, so such
+/// characters are written as bytes.
+fn escape_name(name: &str) -> String {
+    // Unlike `char::escape_debug`, this leaves the combining marks within a word alone.
+    let escaped = name.escape_debug().to_string();
+    let mut rest = escaped.as_str();
+    let mut text = String::new();
+    for c in name.chars() {
+        let code_point = c.escape_unicode().to_string();
+        if let Some(after) = rest.strip_prefix(&code_point) {
+            text.extend(c.to_string().bytes().map(|byte| format!("\\x{byte:02x}")));
+            rest = after;
+        } else {
+            let length = if rest.starts_with('\\') {
+                2
+            } else {
+                c.len_utf8()
+            };
+            let (unchanged, after) = rest.split_at(length);
+            text.push_str(unchanged);
+            rest = after;
+        }
+    }
+    text
 }
 
 fn pluralize(count: usize, singular: &str, plural: &str) -> String {

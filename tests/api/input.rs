@@ -28,12 +28,40 @@ fn lookalike_key_prefix_is_rejected() {
         "\u{feff}app:",
         "\"app:\"",
         "“app:”",
+        "‘app:’",
+        "'bob's:'",
+        "app:\u{3000}",
+        "app:\u{200b}",
+        "\u{200e}app:",
+        "a\u{85}b",
         "a\0",
         "app: # live",
     ] {
         assert!(matches!(build(prefix), Err(Error::Config(_))), "{prefix:?}");
     }
-    for prefix in ["my app:", "bob's:", "team #1:", "e\u{301}:", "दुकान:"] {
+}
+
+#[test]
+fn ordinary_key_prefix_is_used_unchanged() {
+    let build = |prefix| Nodes::new(1).builder().key_prefix(prefix).build();
+    for prefix in [
+        "my app:",
+        "bob's:",
+        "team #1:",
+        "chat #general:",
+        "e\u{301}:",
+        "दुकान:",
+        "山田\u{3000}太郎:",
+        "9.41\u{202f}AM:",
+        "👩\u{200d}💻",
+        "PDF\u{200c}ها",
+        "അവന്\u{200d}",
+        "\u{200d}ه",
+        "'s-Hertogenbosch:",
+        "\"Heroes\" (1977):",
+        "\"",
+        "«app»",
+    ] {
         assert_eq!(build(prefix).unwrap().key_prefix(), prefix);
     }
 }
@@ -52,16 +80,27 @@ fn text_around_url_is_named_in_the_error() {
 }
 
 #[test]
-fn lookalike_table_or_namespace_error_names_the_character() {
+fn lookalike_table_error_names_the_character() {
     let postgres = || PostgresConfig::new("postgres://app@a/shop").unwrap();
     for error in [
         PostgresNode::new(postgres().table("locks\u{200b}")).unwrap_err(),
         PostgresNode::new(postgres().schema("\u{200b}app")).unwrap_err(),
-        MySqlStore::open("mysql://app@a/shop?table=lo\u{200b}cks").unwrap_err(),
-        KubernetesStore::open("kubernetes://shop\u{200b}?server=http://a").unwrap_err(),
+        MySqlStore::open("mysql://app@a/shop?table=\u{200b}locks").unwrap_err(),
     ] {
         let error = error.to_string().to_lowercase();
         assert!(error.contains("200b"), "{error}");
+    }
+}
+
+#[test]
+fn table_or_namespace_with_a_hidden_character_is_rejected() {
+    for name in ["lo\u{200b}cks", "lo\u{200d}cks"] {
+        for error in [
+            MySqlStore::open(format!("mysql://app@a/shop?table={name}")).unwrap_err(),
+            KubernetesStore::open(format!("kubernetes://{name}?server=http://a")).unwrap_err(),
+        ] {
+            assert!(error.to_string().contains("from a-z, 0-9"), "{error}");
+        }
     }
 }
 

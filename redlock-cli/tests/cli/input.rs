@@ -34,9 +34,44 @@ const LOOKALIKES: [(&str, &str); 9] = [
     ("\"app:\"", "a quotation mark"),
     ("'app:'", "a quotation mark"),
     ("app:\t", "a tab"),
-    ("ap\u{200b}p:", "U+200B"),
+    ("app:\u{200b}", "U+200B"),
     ("app:\u{a0}", "U+00A0"),
 ];
+
+/// Names that contain special spaces, joiners or quotation marks as part of their spelling.
+const ORDINARY_NAMES: [&str; 10] = [
+    "nightly report",
+    "the users'",
+    "say \"hi\"",
+    "ключ 🔑",
+    "team #1",
+    "山田\u{3000}太郎.xlsx",
+    "Screenshot at 9.41.00\u{202f}AM.png",
+    "PDF\u{200c}ها",
+    "അവന്\u{200d}",
+    "'s-Hertogenbosch",
+];
+
+#[test]
+fn ordinary_name_or_key_prefix_is_stored_unchanged() {
+    let server = Server::start().unwrap();
+    let url = &server.url();
+    for name in ORDINARY_NAMES {
+        #[cfg(unix)]
+        run(url, &["run", name, "--", "true"], 0);
+        run(url, &["lock", name, "10m"], 0);
+        run(url, &["lock", "a", "10m", "--key-prefix", name], 0);
+        run_with(
+            url,
+            &[("REDLOCK_KEY_PREFIX", name)],
+            &["lock", "b", "10m"],
+            0,
+        );
+        let keys = ["", "a", "b"].map(|suffix| format!("{name}{suffix}"));
+        let stored = server.cmd::<usize>(&["EXISTS", &keys[0], &keys[1], &keys[2]]);
+        assert_eq!(stored.unwrap(), 3, "{name:?}");
+    }
+}
 
 #[test]
 fn lookalike_key_prefix_is_rejected() {
@@ -60,6 +95,7 @@ fn lookalike_variable_name_is_rejected() {
     for (name, cause) in [
         ("\u{feff}REDLOCK_KEY_PREFIX", "a byte order mark"),
         ("REDLOCK_KEY_PREFIX ", "ends with a space"),
+        ("REDLOCK_KEY_PREFIX\u{200d}", "200d"),
     ] {
         let error = run_with(&server.url(), &[(name, "app:")], &["lock", "a", "10m"], 2).stderr;
         assert_contains(&error, "REDLOCK_KEY_PREFIX");
@@ -74,11 +110,11 @@ fn trailing_comment_in_a_variable_is_rejected() {
     for (variable, value) in [("REDLOCK_KEY_PREFIX", "app:"), ("REDLOCK_NODES", url)] {
         let value = &format!("{value} # production");
         let error = run_with(url, &[(variable, value)], &["lock", "a", "10m"], 2).stderr;
-        assert_contains(
-            &error,
-            &format!("{variable} is invalid: it contains a comment"),
-        );
+        assert_contains(&error, &format!("{variable} contains a comment"));
     }
+    let nodes = &format!("{url} #production");
+    let error = run(nodes, &["lock", "a", "10m"], 2).stderr;
+    assert_contains(&error, "remove the comment");
 }
 
 #[test]
@@ -90,9 +126,8 @@ fn lookalike_lock_name_is_rejected() {
         #[cfg(unix)]
         assert_contains(&run(url, &["run", name, "--", "true"], 2).stderr, cause);
     }
-    for name in ["nightly report", "the users'", "say \"hi\"", "ключ 🔑"] {
-        run(url, &["lock", name, "10m"], 0);
-    }
+    // Only settings can pick up a comment.
+    run(url, &["lock", "issue # 5", "10m"], 0);
 }
 
 on_each_backend!(existing_locks_with_rejected_names_can_be_managed);
@@ -111,6 +146,33 @@ async fn existing_locks_with_rejected_names_can_be_managed(kind: BackendKind) {
         run(url, &["unlock", name, token], 1);
     }
     assert_eq!(run(url, &["list"], 0).stdout, "");
+}
+
+#[tokio::test]
+#[cfg(unix)]
+async fn listed_name_can_be_pasted_into_bash() {
+    let server = Server::start().unwrap();
+    let url = &server.url();
+    let client = redlocks::builder(url).unwrap().ttl(HOUR).node_timeout(LONG);
+    let client = client.build().unwrap();
+    let unusual = [
+        "\u{feff}face",
+        "\u{1b}1\u{e0001}a",
+        "\\u{feff}\\",
+        "\u{301}e\u{301}",
+    ];
+    let lookalikes = LOOKALIKES.map(|(name, _)| name);
+    for name in [&unusual[..], &lookalikes, &ORDINARY_NAMES].concat() {
+        let guard = client.lock(name).await.unwrap();
+        let row = run(url, &["list"], 0).stdout;
+        let (listed, _) = row.split_once('\t').unwrap();
+        let mut bash = std::process::Command::new("bash");
+        bash.args(["-c", &format!("printf %s $'{listed}'")]);
+        // Containers and cron jobs often have no UTF-8 locale.
+        let output = CommandOutput::new(bash.env("LC_ALL", "C").output().unwrap());
+        assert_eq!(output.stdout, name, "{listed}");
+        assert!(guard.release().await.is_released());
+    }
 }
 
 #[test]
@@ -237,6 +299,11 @@ fn postgres_variables_are_trimmed_unless_they_must_be_exact() {
         let error = run_with("postgres://", &variables, &["list"], 2).stderr;
         assert_contains(&error, &format!("{variable} contains a carriage return"));
         assert!(!error.contains("secret"), "{error}");
+    }
+    // These reach the server, which has no such database or role.
+    for variable in ["PGDATABASE", "PGUSER"] {
+        let variables = [&clean[..], &[(variable, "'s-Hertogenbosch")]].concat();
+        run_with("postgres://", &variables, &["list"], 3);
     }
 }
 

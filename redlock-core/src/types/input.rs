@@ -25,32 +25,43 @@ pub fn trim(text: &str) -> &str {
 ///
 /// # Errors
 ///
-/// Fails if `name` contains an invisible character, starts or ends with a space, or starts with a
-/// quotation mark. The message begins with `subject` and names the character, but doesn't quote
-/// `name`.
+/// Fails if `name` contains a control character, starts or ends with whitespace or an invisible
+/// character other than a joiner, or is enclosed in a pair of quotation marks. The message begins
+/// with `subject` and names the character, but doesn't quote `name`.
 pub fn check_name(subject: impl fmt::Display, name: &str) -> Result<(), ConfigError> {
-    let problem = if let Some(character) = find_invisible(name) {
-        let kind = match character {
-            '\r' => "a carriage return",
-            '\n' => "a newline",
-            '\t' => "a tab",
-            BOM => "a byte order mark",
-            _ => "an invisible character",
-        };
-        &format!(
-            "contains {kind} (U+{:04X}): remove it",
-            u32::from(character)
-        )
-    } else if name.starts_with(' ') {
-        "starts with a space: remove it"
-    } else if name.ends_with(' ') {
-        "ends with a space: remove it"
-    } else if name.starts_with(['"', '\'', '“', '‘']) {
-        "starts with a quotation mark: remove the quotes"
+    let is_stray = |character: &char| is_padding(*character) && !JOINERS.contains(character);
+    let is_enclosed = |&(open, close): &(char, char)| {
+        name.strip_prefix(open)
+            .is_some_and(|rest| rest.ends_with(close))
+    };
+    let problem = if let Some(control) = name.chars().find(|character| character.is_control()) {
+        format!("contains {}: remove it", describe(control))
+    } else if let Some(first) = name.chars().next().filter(is_stray) {
+        format!("starts with {}: remove it", describe(first))
+    } else if let Some(last) = name.chars().next_back().filter(is_stray) {
+        format!("ends with {}: remove it", describe(last))
+    } else if QUOTES.iter().any(is_enclosed) {
+        "starts and ends with a quotation mark: remove the quotes".to_owned()
     } else {
         return Ok(());
     };
     Err(ConfigError::new(format!("{subject} {problem}")))
+}
+
+/// Rejects a setting with a trailing comment, which Docker and systemd treat as part of the value
+/// in an env file.
+///
+/// # Errors
+///
+/// Fails if `text` contains a `#` with a space on both sides, so `team #1:` is allowed. The message
+/// begins with `subject`, and doesn't quote `text`.
+pub fn check_no_comment(subject: impl fmt::Display, text: &str) -> Result<(), ConfigError> {
+    if text.contains(" # ") {
+        return Err(ConfigError::new(format!(
+            "{subject} contains a comment: move the comment to a line of its own"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns PEM data without byte order marks, which make rustls skip the section that follows. A
@@ -96,31 +107,22 @@ impl fmt::Display for Quoted<'_> {
     }
 }
 
-/// Returns the first invisible character, ignoring the joiners within emoji and non-Latin words.
-fn find_invisible(name: &str) -> Option<char> {
-    let is_joinable = |c: char| !c.is_ascii() && !is_invisible(c);
-    let mut characters = name.chars().peekable();
-    let mut previous = None;
-    while let Some(character) = characters.next() {
-        let is_joining = matches!(character, '\u{200c}' | '\u{200d}')
-            && previous.is_some_and(is_joinable)
-            && characters.peek().copied().is_some_and(is_joinable);
-        if is_invisible(character) && !is_joining {
-            return Some(character);
-        }
-        previous = Some(character);
-    }
-    None
+/// Names a control or padding character for a message.
+fn describe(character: char) -> String {
+    let kind = match character {
+        '\r' => "a carriage return",
+        '\n' => "a newline",
+        '\t' => "a tab",
+        ' ' => "a space",
+        BOM => "a byte order mark",
+        _ => "an invisible character",
+    };
+    format!("{kind} (U+{:04X})", u32::from(character))
 }
 
+/// Returns `true` for a character that is displayed as nothing or as blank space.
 fn is_padding(character: char) -> bool {
-    character == ' ' || is_invisible(character)
-}
-
-/// Returns `true` for a character that is displayed as nothing, or looks like a plain space.
-fn is_invisible(character: char) -> bool {
     match character {
-        ' ' => false,
         // The soft hyphen, zero-width characters and text direction marks.
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' => {
             true
@@ -128,6 +130,12 @@ fn is_invisible(character: char) -> bool {
         _ => character == BOM || character.is_control() || character.is_whitespace(),
     }
 }
+
+/// The zero-width non-joiner and joiner, which are part of the spelling of emoji and of words in
+/// Persian and the Indic scripts, even at the end of a word.
+const JOINERS: [char; 2] = ['\u{200c}', '\u{200d}'];
+
+const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
 /// The byte order mark, which Windows editors put at the start of a file.
 const BOM: char = '\u{feff}';
@@ -147,16 +155,6 @@ mod tests {
         }
         for unchanged in ["", "\"", "\"a", "a'", "\"a'", "\"a\" \"b\"", "a\tb"] {
             assert_eq!(trim(unchanged), unchanged);
-        }
-    }
-
-    #[test]
-    fn joiner_is_only_allowed_within_an_emoji_or_a_word() {
-        for name in ["👩\u{200d}💻", "قفل\u{200c}ها"] {
-            assert_eq!(check_name("it", name), Ok(()));
-        }
-        for name in ["a\u{200d}b", "é\u{200c}", "\u{200d}é", "é\u{200b}é"] {
-            assert!(check_name("it", name).is_err(), "{name:?}");
         }
     }
 
