@@ -204,6 +204,7 @@ fn hung_command_is_stopped_after_max_hold() {
         command.args([
             "--grace=100ms",
             "--max-hold=2s",
+            "--json",
             "--",
             "sh",
             "-c",
@@ -214,8 +215,56 @@ fn hung_command_is_stopped_after_max_hold() {
         let (code, stderr) = running.wait();
         assert_eq!(code, Some(76), "{stderr}");
         assert!(stderr.contains("maximum hold time"), "{stderr}");
+        assert!(
+            stderr.contains(r#""outcome":"max_hold_exceeded""#),
+            "{stderr}"
+        );
+        assert!(!stderr.contains("lost"), "{stderr}");
+        cli.assert_holder(name, None);
         assert!(!is_alive(&group));
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn min_hold_may_last_as_long_as_max_hold() {
+    let cli = TestCli::start();
+    let args = ["run", "a", "--min-hold=6s", "--max-hold=6s", "--", "true"];
+    let (code, stderr) = RunningCommand::start(&mut cli.with_default_timeout(&args)).wait();
+    assert_eq!((code, &*stderr), (Some(0), ""));
+    cli.assert_holder("a", None);
+}
+
+#[test]
+#[ignore = "slow"]
+fn max_hold_stops_leftovers_but_the_job_counts_as_done() {
+    let cli = TestCli::start();
+    // The leftover's grace period would end after the limit.
+    let mut command = cli.with_default_timeout(&["run", "a", "--once-per=1d", "--grace=7s"]);
+    command.args(["--max-hold=12s", "--", "sh", "-c", "sleep 6; sleep 100 &"]);
+    let (code, stderr) = RunningCommand::start(&mut command).wait();
+    assert_eq!(code, Some(76), "{stderr}");
+    assert!(
+        stderr.contains("counts as done") && !stderr.contains("lost"),
+        "{stderr}"
+    );
+    let next = cli.run(&["run", "a", "--once-per=1d", "--", "echo", "ran"]);
+    assert_eq!((next.code, &*next.stdout), (Some(0), ""), "{next:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn watchdog_kills_command_that_max_hold_is_stopping() {
+    let cli = TestCli::start();
+    let script = "trap 'echo ignored' TERM; echo $$; for n in $(seq 200); do sleep 1; done";
+    let mut command = cli.with_default_timeout(&["run", "a", "--max-hold=12s", "--grace=7s"]);
+    let mut running = RunningCommand::start(command.args(["--", "sh", "-c", script]));
+    let group = running.next_line();
+    assert_eq!(running.next_line(), "ignored");
+    running.signal(Signal::KILL);
+    block_until("the command has exited", || !is_alive(&group));
+    let holders = cli.holders("a");
+    assert!(holders.iter().all(Option::is_some), "{holders:?}");
 }
 
 #[test]
