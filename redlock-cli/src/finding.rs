@@ -88,6 +88,7 @@ pub(crate) enum Kind {
     NoPersistence,
     Appendfsync,
     Restarted,
+    UndetectedRestarts,
     NonDurableCommits,
     StorageEngine,
     MultiPrimary,
@@ -113,7 +114,7 @@ impl Kind {
     pub(crate) const fn is_restart_risk(self) -> bool {
         matches!(
             self,
-            Self::NoPersistence | Self::Appendfsync | Self::Restarted
+            Self::NoPersistence | Self::Appendfsync | Self::Restarted | Self::UndetectedRestarts
         )
     }
 
@@ -149,6 +150,7 @@ impl Kind {
             | Self::NoPersistence
             | Self::Appendfsync
             | Self::Restarted
+            | Self::UndetectedRestarts
             | Self::NonDurableCommits
             | Self::StorageEngine
             | Self::MultiPrimary

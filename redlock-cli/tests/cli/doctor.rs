@@ -186,7 +186,71 @@ fn evicting_servers_grant_no_locks_unless_allowed() {
     let doctor = allowing(&["doctor"]);
     assert_eq!(doctor.code, Some(0), "{doctor:?}");
     assert_eq!(doctor.stdout.matches("risk [eviction]").count(), 3);
+    assert_noeviction_advice_mentions_caches(&doctor);
     assert_eq!(allowing(&["doctor", "--strict"]).code, Some(1));
+}
+
+#[test]
+fn denied_info_is_a_problem_unless_eviction_is_allowed() {
+    let rules = ["~*", "&*", "+@all", "-@dangerous"];
+    let server = Options::new().user("u", "secret", rules).start().unwrap();
+    let url = server.url_for("u").unwrap();
+
+    let allowed = doctor_at(&format!("{url}?allow_eviction=true"));
+    assert_eq!(allowed.code, Some(0), "{allowed:?}");
+    for name in ["risk [eviction]", "risk [undetected-restarts]"] {
+        assert!(finding(&allowed, name).contains("+info"), "{allowed:?}");
+    }
+
+    let refused = doctor_at(&url);
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    let problem = finding(&refused, "problem [rejected]");
+    assert!(problem.contains("allow_eviction=true"), "{problem}");
+}
+
+#[test]
+fn info_permission_is_not_requested_if_it_would_not_help() {
+    let incomplete = FakeServer::start(|command| {
+        let is_info = command.starts_with("INFO");
+        Some(
+            if is_info {
+                "$13\r\nrole:master\r\n\r\n"
+            } else {
+                "-ERR no\r\n"
+            }
+            .to_owned(),
+        )
+    });
+    let unsupported = FakeServer::start(|_| Some("-ERR unknown command\r\n".to_owned()));
+    for (fake, cause) in [(incomplete, "no run_id"), (unsupported, "unavailable")] {
+        let output = doctor_at(&fake.url());
+        let eviction = finding(&output, "risk [eviction]");
+        assert!(eviction.contains("policy is unknown"), "{eviction}");
+        let restarts = finding(&output, "risk [undetected-restarts]");
+        assert!(restarts.contains(cause), "{restarts}");
+        assert!(!output.stdout.contains("+info"), "{output:?}");
+        assert_noeviction_advice_mentions_caches(&output);
+    }
+}
+
+fn doctor_at(url: &str) -> CommandOutput {
+    CommandOutput::new(redlock(&["doctor", "--node", url]).output().unwrap())
+}
+
+/// Returns the line of the report that contains `heading`.
+#[track_caller]
+fn finding<'a>(output: &'a CommandOutput, heading: &str) -> &'a str {
+    let line = output.stdout.lines().find(|line| line.contains(heading));
+    line.unwrap_or_else(|| panic!("no {heading}: {output:?}"))
+}
+
+#[track_caller]
+fn assert_noeviction_advice_mentions_caches(output: &CommandOutput) {
+    assert!(output.stdout.contains("noeviction"), "{output:?}");
+    for line in output.stdout.lines() {
+        let mentions_caches = line.contains("cache") && line.contains("another server");
+        assert!(mentions_caches || !line.contains("noeviction"), "{line}");
+    }
 }
 
 #[test]
@@ -330,7 +394,7 @@ fn missing_acl_permissions_are_reported() {
     let urls: Vec<_> = cli
         .servers
         .iter()
-        .map(|server| server.url_for("job").unwrap())
+        .map(|server| server.url_for("job").unwrap() + "?allow_eviction=true")
         .collect();
     let run = |args: &[&str]| {
         CommandOutput::new(
