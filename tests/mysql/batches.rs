@@ -1,20 +1,23 @@
 //! Verifies that a real MySQL or MariaDB server swaps a batch of records completely or not at all.
 
-use std::{ops::Range, sync::Arc};
+use std::{mem, ops::Range, sync::Arc};
 
+use futures::future::join_all;
 use redlock_testkit::NodeExt;
 use redlocks::{
     mysql::MySqlStore,
-    node::{Fence, NodeError, ResourceSet, Token, Ttl, Vote, async_trait},
+    node::{Delivery, Fence, LockNode, NodeError, ResourceSet, Token, Ttl, Vote, async_trait},
     records::{
-        Record, RecordConnection, RecordKey, RecordNode, RecordStore, Snapshot, Swap,
+        Record, RecordConnection, RecordKey, RecordNode, RecordStore, Snapshot, StoreTime, Swap,
         VersionedRecord,
     },
 };
 use redlocks_tests::mysql::MySql;
 use tokio::{select, sync::Mutex};
 
-use crate::support::{HOUR, begin_with, create_table, key_literal, open, resource, wait_until};
+use crate::support::{
+    HOUR, begin_with, create_table, key_literal, open, resource, rewrite_statements, wait_until,
+};
 
 fn name(number: usize) -> String {
     format!("r{number:03}")
@@ -52,39 +55,47 @@ async fn use_once(node: &RecordNode, numbers: impl IntoIterator<Item = usize>) {
     }
 }
 
-/// What a [`Watched`] store's connections share.
-#[derive(Default)]
+/// A store that runs everything on one connection, and never sweeps.
+#[derive(Clone)]
+struct Watched(Arc<Mutex<Watch>>);
+
+/// The state of a [`Watched`] store.
 struct Watch {
+    connection: Box<dyn RecordConnection>,
     /// A statement to run between the read and the next batch of several records.
     interference: Option<(Arc<MySql>, String)>,
+    /// Modifies each batch of several records.
+    edit: fn(&mut [Swap<'_>]),
     /// The result of each batch of several records.
     results: Vec<usize>,
 }
 
-struct Watched<T>(T, Arc<Mutex<Watch>>);
-
-fn open_watched(server: &MySql) -> (RecordNode, Arc<Mutex<Watch>>) {
-    let watch = Arc::default();
-    let store = Watched(MySqlStore::open(server.url()).unwrap(), Arc::clone(&watch));
-    (RecordNode::new(store), watch)
+async fn open_watched(server: &MySql) -> (RecordNode, Arc<Mutex<Watch>>) {
+    let store = MySqlStore::open(server.url()).unwrap();
+    let watch = Arc::new(Mutex::new(Watch {
+        connection: store.connect().await.unwrap(),
+        interference: None,
+        edit: |_| {},
+        results: Vec::new(),
+    }));
+    (RecordNode::new(Watched(Arc::clone(&watch))), watch)
 }
 
 #[async_trait]
-impl RecordStore for Watched<MySqlStore> {
+impl RecordStore for Watched {
     fn label(&self) -> &str {
-        self.0.label()
+        "watched"
     }
 
     async fn connect(&self) -> Result<Box<dyn RecordConnection>, NodeError> {
-        let connection = self.0.connect().await?;
-        Ok(Box::new(Watched(connection, Arc::clone(&self.1))))
+        Ok(Box::new(self.clone()))
     }
 }
 
 #[async_trait]
-impl RecordConnection for Watched<Box<dyn RecordConnection>> {
+impl RecordConnection for Watched {
     async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot, NodeError> {
-        self.0.read(keys).await
+        self.0.lock().await.connection.read(keys).await
     }
 
     async fn compare_and_swap(
@@ -92,18 +103,21 @@ impl RecordConnection for Watched<Box<dyn RecordConnection>> {
         old: Option<&VersionedRecord>,
         new: &Record,
     ) -> Result<bool, NodeError> {
-        self.0.compare_and_swap(old, new).await
+        let mut watch = self.0.lock().await;
+        watch.connection.compare_and_swap(old, new).await
     }
 
     async fn compare_and_swap_batch(&mut self, swaps: &[Swap<'_>]) -> Result<usize, NodeError> {
+        let mut watch = self.0.lock().await;
         if swaps.len() == 1 {
-            return self.0.compare_and_swap_batch(swaps).await;
+            return watch.connection.compare_and_swap_batch(swaps).await;
         }
-        let mut watch = self.1.lock().await;
         if let Some((server, statement)) = watch.interference.take() {
             server.sql(&statement).unwrap();
         }
-        let count = self.0.compare_and_swap_batch(swaps).await?;
+        let mut swaps = swaps.to_vec();
+        (watch.edit)(&mut swaps);
+        let count = watch.connection.compare_and_swap_batch(&swaps).await?;
         watch.results.push(count);
         Ok(count)
     }
@@ -113,7 +127,7 @@ impl RecordConnection for Watched<Box<dyn RecordConnection>> {
         after: Option<&RecordKey>,
         limit: u32,
     ) -> Result<Vec<RecordKey>, NodeError> {
-        self.0.keys(after, limit).await
+        self.0.lock().await.connection.keys(after, limit).await
     }
 
     async fn sweep(&mut self, _limit: u32) -> Result<u64, NodeError> {
@@ -125,7 +139,7 @@ impl RecordConnection for Watched<Box<dyn RecordConnection>> {
 async fn large_set_is_written_in_few_statements() {
     let server = MySql::start().unwrap();
     create_table(&server, &server.url());
-    let (node, watch) = open_watched(&server);
+    let (node, watch) = open_watched(&server).await;
     use_once(&node, (0..300).step_by(7)).await;
     let names = set(0..300);
 
@@ -135,6 +149,112 @@ async fn large_set_is_written_in_few_statements() {
     assert_eq!(released.unwrap(), Vote::granted());
     assert_eq!(held(&server), 0);
     assert_eq!(watch.lock().await.results, [128, 128, 44, 128, 128, 44]);
+}
+
+/// MySQL 8.0.29 skips the rows that were NULL when a prepared statement first ran, so the sets also
+/// vary in which of their records exist.
+#[tokio::test]
+async fn growing_sets_on_one_connection_are_written_in_full() {
+    let server = MySql::start().unwrap();
+    let (node, watch) = open_watched(&server).await;
+    for size in (2..=9).chain([17, 32, 65, 128]) {
+        // All records are new, then half of them, and then none.
+        for start in [0, size / 2, size / 2] {
+            let names = set(start..start + size);
+            assert_eq!(acquire_all(&node, &names).await.unwrap(), Vote::granted());
+            assert_eq!(held(&server), size);
+            let released = node.release(&names, &token("mine")).await;
+            assert_eq!(released.unwrap(), Vote::granted());
+            assert_eq!(held(&server), 0);
+        }
+        assert_eq!(mem::take(&mut watch.lock().await.results), [size; 6]);
+        server.sql("DELETE FROM redlocks").unwrap();
+    }
+}
+
+/// Only some server versions mishandle a reused batch statement, so check on all of them that there
+/// is none to reuse.
+#[tokio::test]
+async fn batch_statements_do_not_stay_prepared() {
+    let server = MySql::start().unwrap();
+    let (node, _) = open_watched(&server).await;
+    use_once(&node, [0]).await;
+    let prepared = || server.sql("SHOW STATUS LIKE 'Prepared_stmt_count'");
+    let before = prepared().unwrap();
+    acquire_all(&node, &set(0..4)).await.unwrap();
+    // The server doesn't acknowledge closing a statement, but handles requests in order.
+    node.inspect(&resource("r")).await.unwrap();
+    assert_eq!(prepared().unwrap(), before);
+}
+
+/// MySQL 8.0.19 crashes under this load if the batch statement is reused.
+#[tokio::test]
+async fn server_survives_clients_contending_for_overlapping_sets() {
+    let server = MySql::start().unwrap();
+    let client = async |client: usize| {
+        let node = open(&server.url());
+        let token = token(&format!("mine{client}"));
+        for round in 0..200 {
+            let start = (round * (client + 1)) % 10;
+            let names = set(start..start + 2 + round % 2);
+            let vote = node.acquire(&names, &token, Ttl::new(HOUR).unwrap()).await;
+            if vote.unwrap() == Vote::granted() {
+                assert_eq!(node.release(&names, &token).await.unwrap(), Vote::granted());
+            }
+        }
+    };
+    join_all((0..4).map(client)).await;
+    assert_eq!(held(&server), 0);
+}
+
+/// Covers new and existing records, since the server counts them differently.
+#[tokio::test]
+async fn partly_written_batch_is_an_error_with_unknown_outcome() {
+    let server = MySql::start().unwrap();
+    create_table(&server, &server.url());
+    let url = rewrite_statements(&server, "ON DUPLICATE", "LIMIT 2 ON DUPLICATE").await;
+    for size in [3, 4] {
+        for existing in 0..=size {
+            server.sql("DELETE FROM redlocks").unwrap();
+            let node = open(&url);
+            use_once(&node, 0..existing).await;
+            let error = acquire_all(&node, &set(0..size)).await.unwrap_err();
+            assert_eq!(held(&server), 2);
+            assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
+            assert!(error.to_string().contains("affected rows"), "{error}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn batch_may_replace_a_record_with_itself() {
+    let server = MySql::start().unwrap();
+    let (node, watch) = open_watched(&server).await;
+    use_once(&node, 0..2).await;
+    let keep = format!("UPDATE redlocks SET keep_until = {FAR}");
+    server.sql(&keep).unwrap();
+    watch.lock().await.edit = |swaps| {
+        swaps[0].new.data = swaps[0].old.unwrap().data().to_vec();
+        swaps[0].new.keep_until = StoreTime::from_micros(FAR);
+    };
+    acquire_all(&node, &set(0..3)).await.unwrap();
+    assert_eq!(watch.lock().await.results, [3]);
+    assert_eq!(held(&server), 2);
+}
+
+#[tokio::test]
+async fn connection_older_than_the_table_batches_if_the_engine_allows() {
+    let server = MySql::start().unwrap();
+    for (engine, results) in [("InnoDB", &[4][..]), ("MyISAM", &[1, 1, 1])] {
+        server.sql("DROP TABLE IF EXISTS redlocks").unwrap();
+        let (node, watch) = open_watched(&server).await;
+        create_table(&server, &server.url());
+        let convert = format!("ALTER TABLE redlocks ENGINE = {engine}");
+        server.sql(&convert).unwrap();
+        acquire_all(&node, &set(0..4)).await.unwrap();
+        assert_eq!(watch.lock().await.results, results, "{engine}");
+        assert_eq!(held(&server), 4, "{engine}");
+    }
 }
 
 #[tokio::test]
@@ -165,7 +285,7 @@ async fn record_taken_after_read_leaves_nothing_held() {
         for taken in (0..6).map(name) {
             let reset = format!("DELETE FROM redlocks; ALTER TABLE redlocks {table}");
             server.sql(&reset).unwrap();
-            let (node, watch) = open_watched(&server);
+            let (node, watch) = open_watched(&server).await;
             use_once(&node, [0, 2, 4]).await;
             let take = format!(
                 "REPLACE INTO redlocks VALUES ({}, 'redlocks1 {taken} held,theirs,{FAR}', {FAR})",
@@ -189,7 +309,7 @@ async fn record_taken_after_read_leaves_nothing_held() {
 #[tokio::test]
 async fn record_deleted_after_read_is_not_recreated() {
     let server = Arc::new(MySql::start().unwrap());
-    let (node, watch) = open_watched(&server);
+    let (node, watch) = open_watched(&server).await;
     let names = set(0..4);
     acquire_all(&node, &names).await.unwrap();
     let delete = format!("DELETE FROM redlocks WHERE id = {}", key_literal(&name(2)));

@@ -12,7 +12,7 @@ use redlocks_tests::{
     mysql::{MySql, MySqlOptions},
     server::reissue_as_version_1,
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::support::{
     LONG, MS, acquire, begin_with, create_user, key_literal, open, redlock, wait_until,
@@ -107,6 +107,16 @@ async fn required_tls_sends_nothing_in_plaintext() {
         assert!(error.to_string().contains("TLS"), "{error}");
     }
     assert_eq!(proxy.traffic().requests.arrived, 0);
+}
+
+#[tokio::test]
+async fn election_fails_if_the_server_lacks_required_tls() {
+    let server = MySql::start().unwrap();
+    let redlock = redlock(&format!("{}?ssl-mode=required", server.url()));
+    let election = redlock.leader("r");
+    let result = timeout(LONG, election.run(async |_| ())).await.unwrap();
+    let error = result.unwrap_err();
+    assert!(error.to_string().contains("not support TLS"), "{error}");
 }
 
 /// The node backs off after a TLS failure, because the server blocks a host after 100 aborted

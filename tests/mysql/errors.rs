@@ -6,12 +6,8 @@ use redlocks::{
     records::RecordNode,
 };
 use redlocks_tests::mysql::MySql;
-use tokio::{
-    io::{self, AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
-};
 
-use crate::support::{acquire, create_table, create_user, open, resource};
+use crate::support::{acquire, create_table, create_user, open, resource, rewrite_statements};
 
 #[track_caller]
 fn assert_error(error: &NodeError, kind: FailureKind, phrase: &str) {
@@ -40,7 +36,8 @@ async fn auth_failure_and_unknown_database_are_reported() {
 #[tokio::test]
 async fn old_server_is_rejected_with_the_required_version() {
     let server = MySql::start().unwrap();
-    let url = without_skip_locked(&server).await;
+    // The server reports this as a syntax error, like MySQL 5.7.
+    let url = rewrite_statements(&server, "SKIP LOCKED", "SKIP LOCKE_").await;
     let assert_rejected = async || {
         let error = open(&url).connect().unwrap().await.unwrap_err();
         assert_error(
@@ -52,38 +49,6 @@ async fn old_server_is_rejected_with_the_required_version() {
     assert_rejected().await;
     create_table(&server, &server.url());
     assert_rejected().await;
-}
-
-/// Returns the URL of a relay that garbles `SKIP LOCKED`, which the server then reports as a syntax
-/// error, like MySQL 5.7.
-async fn without_skip_locked(server: &MySql) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let target = format!("127.0.0.1:{}", server.port());
-    let address = listener.local_addr().unwrap().to_string();
-    let url = server.url().replace(&target, &address);
-    tokio::spawn(async move {
-        loop {
-            let (client, _) = listener.accept().await.unwrap();
-            let (mut requests, mut client) = client.into_split();
-            let (mut replies, mut server) = TcpStream::connect(&target).await.unwrap().into_split();
-            tokio::spawn(async move { io::copy(&mut replies, &mut client).await });
-            tokio::spawn(async move {
-                // Each packet starts with a three-byte length and a sequence number.
-                while let Ok(header) = requests.read_u32_le().await {
-                    let mut body = vec![0; header as usize & 0xff_ffff];
-                    requests.read_exact(&mut body).await?;
-                    if body.ends_with(b"SKIP LOCKED") {
-                        body.pop();
-                        body.push(b'_');
-                    }
-                    let packet = [&header.to_le_bytes()[..], &body].concat();
-                    server.write_all(&packet).await?;
-                }
-                io::Result::Ok(())
-            });
-        }
-    });
-    url
 }
 
 #[tokio::test]

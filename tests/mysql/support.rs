@@ -13,6 +13,10 @@ pub(crate) use redlocks_tests::{
     timeouts::{HOUR, LONG, MS, builder, wait_until},
 };
 use sqlx::{Connection, Executor, MySqlConnection};
+use tokio::{
+    io::{self, AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+};
 
 pub(crate) fn open(url: &str) -> RecordNode {
     RecordNode::new(MySqlStore::open(url).unwrap())
@@ -59,4 +63,39 @@ pub(crate) async fn begin_with(server: &MySql, sql: &str) -> MySqlConnection {
     let mut connection = MySqlConnection::connect(&server.url()).await.unwrap();
     connection.execute(&*format!("BEGIN; {sql}")).await.unwrap();
     connection
+}
+
+/// Returns the URL of a relay that replaces `from` with `to` in the text of every statement.
+pub(crate) async fn rewrite_statements(
+    server: &MySql,
+    from: &'static str,
+    to: &'static str,
+) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let target = format!("127.0.0.1:{}", server.port());
+    let address = listener.local_addr().unwrap().to_string();
+    let url = server.url().replace(&target, &address);
+    tokio::spawn(async move {
+        loop {
+            let (client, _) = listener.accept().await.unwrap();
+            let (mut requests, mut client) = client.into_split();
+            let (mut replies, mut server) = TcpStream::connect(&target).await.unwrap().into_split();
+            tokio::spawn(async move { io::copy(&mut replies, &mut client).await });
+            tokio::spawn(async move {
+                // Each packet starts with a three-byte length and a sequence number.
+                while let Ok(header) = requests.read_u32_le().await {
+                    let mut body = vec![0; header as usize & 0xff_ffff];
+                    requests.read_exact(&mut body).await?;
+                    if let Ok(text) = str::from_utf8(&body) {
+                        body = text.replace(from, to).into_bytes();
+                    }
+                    let header = header & 0xff00_0000 | u32::try_from(body.len()).unwrap();
+                    let packet = [&header.to_le_bytes()[..], &body].concat();
+                    server.write_all(&packet).await?;
+                }
+                io::Result::Ok(())
+            });
+        }
+    });
+    url
 }

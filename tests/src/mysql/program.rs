@@ -107,4 +107,9 @@ const MARIADB: &[&str] = &[
     "--aria-pagecache-buffer-size=1M",
 ];
 
-const MYSQL: &[&str] = &["--innodb-redo-log-capacity=8M", "--loose-mysqlx=0"];
+const MYSQL: &[&str] = &[
+    // The first setting replaced the second in MySQL 8.0.30.
+    "--loose-innodb-redo-log-capacity=8M",
+    "--loose-innodb-log-file-size=4M",
+    "--loose-mysqlx=0",
+];

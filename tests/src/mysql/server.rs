@@ -84,7 +84,8 @@ impl MySqlOptions {
                 "--require-secure-transport=ON".to_owned(),
             ]),
             None if program.is_mariadb() => arguments.push("--skip-ssl".to_owned()),
-            None => arguments.push("--tls-version=".to_owned()),
+            // No option disables TLS in every MySQL version, but an unusable certificate does.
+            None => arguments.push(format!("--ssl-cert={}/missing.pem", dir_path.display())),
         }
         arguments.extend(self.settings);
 
