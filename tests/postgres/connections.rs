@@ -235,40 +235,92 @@ async fn tls_works_with_url_exported_from_sqlx_pool() {
     }
 }
 
+/// Returns a node for each client library.
+fn open_with_each_client(url: &str) -> [PostgresNode; 2] {
+    let pool = sqlx::PgPool::connect_lazy(url).unwrap();
+    [open(url), with_test_timeouts(pool)]
+}
+
 #[tokio::test]
 async fn required_tls_does_not_fall_back_to_plaintext() {
     let server = Postgres::start().unwrap();
-    let node = open(&format!("{}?sslmode=require", server.url()));
-    let error = node.inspect(&resource("r")).await.unwrap_err();
-    assert!(error.to_string().contains("not support TLS"), "{error}");
+    for node in open_with_each_client(&format!("{}?sslmode=require", server.url())) {
+        let error = node.inspect(&resource("r")).await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+        assert!(error.to_string().contains("not support TLS"), "{error}");
+    }
 }
 
-/// A server that can't fork sends an error in the old protocol's format, whatever it was asked.
 #[tokio::test]
-async fn server_that_cannot_fork_causes_a_transient_error() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
+async fn election_fails_if_required_tls_has_never_worked() {
+    let server = Postgres::start().unwrap();
+    for node in open_with_each_client(&format!("{}?sslmode=require", server.url())) {
+        let redlock = builder().node(node).build().unwrap();
+        let election = redlock.leader("r");
+        let result = timeout(LONG, election.run(async |_| ())).await.unwrap();
+        let error = result.unwrap_err();
+        assert!(error.to_string().contains("not support TLS"), "{error}");
+    }
+}
+
+/// What a server that can't fork sends, whatever it was asked. It's in the old protocol's format.
+const FORK_ERROR: &[u8] = b"Ecould not fork new process for connection: Cannot allocate memory\n\0";
+
+/// Sends `response` to every client on this port, or on any free port if it's 0. Returns the port.
+async fn respond_with(port: u16, response: &'static [u8]) -> u16 {
+    let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await;
+    let listener = listener.unwrap();
+    let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         loop {
             let (mut socket, _) = listener.accept().await.unwrap();
-            let error = b"Ecould not fork new process for connection: Cannot allocate memory\n\0";
-            socket.write_all(error).await.unwrap();
+            socket.write_all(response).await.unwrap();
             socket.shutdown().await.unwrap();
             let _ = socket.read_to_end(&mut Vec::new()).await;
         }
     });
-    let url = |mode| format!("postgres://app@{address}/db?sslmode={mode}");
+    port
+}
+
+#[tokio::test]
+async fn server_that_cannot_fork_causes_a_transient_error() {
+    let port = respond_with(0, FORK_ERROR).await;
+    let url = |mode| format!("postgres://app@127.0.0.1:{port}/db?sslmode={mode}");
+    // With `require`, only SQLx can tell this response from a refusal to use TLS.
     let pool = sqlx::PgPool::connect_lazy(&url("require")).unwrap();
-    let both_causes = "does not support TLS or temporarily cannot start a process";
-    for (node, phrase) in [
-        (open(&url("require")), both_causes),
-        (open(&url("prefer")), ""),
-        (open(&url("disable")), ""),
-        (with_test_timeouts(pool), ""),
+    for node in [
+        open(&url("prefer")),
+        open(&url("disable")),
+        with_test_timeouts(pool),
     ] {
         let error = node.inspect(&resource("r")).await.unwrap_err();
         assert!(!error.kind().is_permanent(), "{error}");
-        assert!(error.to_string().contains(phrase), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn refusal_of_required_tls_is_transient_once_the_node_has_connected() {
+    let both_causes = "does not support TLS or temporarily cannot start a process";
+    for (response, phrases) in [
+        (FORK_ERROR, [both_causes, "unexpected response"]),
+        (b"N", [both_causes, "does not support TLS"]),
+    ] {
+        let mut server = PostgresOptions::new().tls().start().unwrap();
+        let nodes = open_with_each_client(&format!("{}?sslmode=require", server.url()));
+        for node in &nodes {
+            node.inspect(&resource("r")).await.unwrap();
+        }
+        server.kill();
+        respond_with(server.port(), response).await;
+        for (node, phrase) in nodes.iter().zip(phrases) {
+            // The first error may be about the old connection.
+            let is_refused = async || {
+                let error = node.inspect(&resource("r")).await.unwrap_err();
+                assert!(!error.kind().is_permanent(), "{error}");
+                error.to_string().contains(phrase)
+            };
+            wait_until("the node tries to reconnect", is_refused).await;
+        }
     }
 }
 
@@ -278,8 +330,7 @@ async fn tls_error_for_version_1_certificate_names_the_remedy() {
     server.kill();
     reissue_as_version_1(server.certificate().unwrap()).unwrap();
     server.restart().unwrap();
-    let pool = sqlx::PgPool::connect_lazy(&server.url()).unwrap();
-    for node in [open(&server.url()), with_test_timeouts(pool)] {
+    for node in open_with_each_client(&server.url()) {
         let error = node.inspect(&resource("r")).await.unwrap_err();
         assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
         assert!(error.to_string().contains("X.509 version 3"), "{error}");
