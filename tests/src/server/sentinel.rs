@@ -160,8 +160,8 @@ impl Sentinel {
         })
     }
 
-    /// Starts a planned failover that never promotes the replica. Only the last sentinel, which runs
-    /// it, knows about it.
+    /// Starts a planned failover that never promotes the replica. Only the last sentinel, which
+    /// runs it, knows about it.
     ///
     /// # Errors
     ///

@@ -241,7 +241,7 @@ async fn connection_is_reused_until_it_closes_or_hangs() {
 struct View {
     flags: &'static str,
     failover_state: &'static str,
-    /// The address in its state, which is that of the former master until a failover has finished.
+    /// The address in its state, which names the former master until a failover has finished.
     monitored: &'static str,
     master: &'static str,
     epoch: u64,
