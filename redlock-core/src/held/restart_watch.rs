@@ -41,3 +41,42 @@ impl RestartWatch {
         }
     }
 }
+
+/// A point in the history of restarts that a route has heard of.
+///
+/// Each route has a current epoch, and each lock records the one in which it was requested or last
+/// checked. A lock needs a check while its epoch is the earlier of the two.
+///
+/// A count alone wouldn't do, because a route only hears of restarts while it has locks, and must
+/// tell whether an old one came before or after a lock's request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Epoch {
+    began: Moment,
+    /// Orders events at the same instant, which are common in virtual time.
+    restarts: u64,
+}
+
+impl Epoch {
+    /// Returns the epoch of a lock that was requested at `started`. A restart at that very instant
+    /// counts as later, since either could have come first.
+    pub(super) const fn from_request(started: Moment) -> Self {
+        Self {
+            began: started,
+            restarts: 0,
+        }
+    }
+
+    /// Moves past a restart that was detected at `at`.
+    pub(super) fn advance(&mut self, at: Moment) {
+        let next = Self {
+            began: self.began.max(at),
+            restarts: self.restarts + 1,
+        };
+        debug_assert!(next > *self && next > Self::from_request(at));
+        *self = next;
+    }
+
+    pub(super) const fn began(self) -> Moment {
+        self.began
+    }
+}
