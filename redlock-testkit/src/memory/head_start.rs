@@ -5,10 +5,9 @@ use std::time::Duration;
 use futures::{
     StreamExt,
     channel::oneshot,
-    future::BoxFuture,
     stream::{self, BoxStream},
 };
-use redlock_core::RestartPolicy;
+use redlock_core::{Moment, Operation, Request, RestartPolicy};
 
 use super::MemoryNode;
 
@@ -17,10 +16,18 @@ impl MemoryNode {
         self.state().restart_policy == RestartPolicy::HeadStart
     }
 
-    /// Returns a future that completes when the holders' head start is over, unless it already is.
-    pub(super) fn pause(&self) -> Option<BoxFuture<'static, ()>> {
+    /// Waits until `request` may be sent. Only an acquire waits for the holders' head start.
+    pub(crate) async fn wait_out_pause(&self, request: &Request) {
+        while let Operation::Acquire { .. } = request.operation
+            && let Some(until) = self.paused_until()
+        {
+            self.0.runtime.sleep_until(until).await;
+        }
+    }
+
+    fn paused_until(&self) -> Option<Moment> {
         let until = self.state().paused_until?;
-        (self.now() < until).then(|| self.0.runtime.sleep_until(until))
+        (self.now() < until).then_some(until)
     }
 
     /// Implements [`LockNode::restarts`](redlock_core::LockNode::restarts).

@@ -301,7 +301,7 @@ impl<'a> MarkWatch<'a> {
 /// executed, and the next attempt relies on the key it sets.
 async fn store_mark(nodes: &Arc<Nodes>, mark: &LockId, ttl: Ttl) -> Result<(), Error> {
     nodes.background.start()?;
-    nodes.connect().await;
+    nodes.connect_to_acquire().await;
     let timeout = nodes.node_timeout(ttl);
     let deadline = nodes.now().saturating_add(timeout);
     let operation = Operation::Acquire { ttl, fence: None };
