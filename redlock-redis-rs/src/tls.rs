@@ -45,14 +45,20 @@ pub(crate) fn ensure_provider(client: &Client) {
 }
 
 /// Like [`ensure_provider`], but for a cluster client or pool manager.
+#[cfg(any(feature = "cluster", feature = "deadpool"))]
+pub(crate) fn ensure_provider_for_opaque(client: &impl std::fmt::Debug) {
+    if is_used_by_opaque(client) {
+        install_provider();
+    }
+}
+
+/// Returns `true` if a cluster client or pool manager uses TLS.
 ///
 /// These types only expose their [`ConnectionAddr`] through `Debug`. That format isn't guaranteed,
 /// so `tests/tls` covers both types. If it changes, choosing a provider is left to rustls.
 #[cfg(any(feature = "cluster", feature = "deadpool"))]
-pub(crate) fn ensure_provider_for_opaque(client: &impl std::fmt::Debug) {
-    if format!("{client:?}").contains("TcpTls {") {
-        install_provider();
-    }
+pub(crate) fn is_used_by_opaque(client: &impl std::fmt::Debug) -> bool {
+    format!("{client:?}").contains("TcpTls {")
 }
 
 fn install_provider() {

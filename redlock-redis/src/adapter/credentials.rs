@@ -94,6 +94,10 @@ impl<C: 'static> Connector<C> for RotatingCredentials<C> {
         self.connector.address()
     }
 
+    fn is_plaintext(&self) -> bool {
+        self.connector.is_plaintext()
+    }
+
     fn password(&self) -> Option<&str> {
         self.connector.password()
     }

@@ -11,6 +11,8 @@ use super::UrlProblem;
 pub struct UrlSettings {
     pub(crate) restart_policy: RestartPolicy,
     pub(crate) allows_eviction: bool,
+    /// `false` for a client that was created without a URL, or has parsed its URL itself.
+    pub(crate) is_from_url: bool,
 }
 
 impl UrlSettings {
@@ -18,7 +20,10 @@ impl UrlSettings {
     pub(super) const PARAMETERS: [&str; 2] = ["restart_policy", "allow_eviction"];
 
     pub(super) fn parse(url: &Url) -> Result<Self, UrlProblem> {
-        let mut settings = Self::default();
+        let mut settings = Self {
+            is_from_url: true,
+            ..Self::default()
+        };
         for (name, value) in url.query_pairs() {
             match (&*name, &*value) {
                 ("restart_policy", "head_start") => {}
@@ -57,10 +62,15 @@ mod tests {
         let opted_out = UrlSettings {
             restart_policy: RestartPolicy::Trust,
             allows_eviction: true,
+            is_from_url: true,
+        };
+        let unchanged = UrlSettings {
+            is_from_url: true,
+            ..UrlSettings::default()
         };
         for url in URLS {
             let defaults = "restart_policy=head_start&allow_eviction=false";
-            assert_eq!(parse(url, defaults), Ok(UrlSettings::default()), "{url}");
+            assert_eq!(parse(url, defaults), Ok(unchanged), "{url}");
             let opt_outs = "restart_policy=trust&allow_eviction=true";
             assert_eq!(parse(url, opt_outs), Ok(opted_out), "{url}");
         }

@@ -118,6 +118,10 @@ impl<C: Connection + Into<AnyConnection>> Connector<AnyConnection> for AnyConnec
         self.0.address()
     }
 
+    fn is_plaintext(&self) -> bool {
+        self.0.is_plaintext()
+    }
+
     fn password(&self) -> Option<&str> {
         self.0.password()
     }

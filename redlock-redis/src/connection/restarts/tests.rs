@@ -1,0 +1,175 @@
+use tokio::time::advance;
+
+use super::*;
+use crate::adapter::cluster::with_slot_tag;
+
+const MS: Duration = Duration::from_millis(1);
+const OLD: Duration = Duration::from_secs(3600);
+
+const fn id(bits: u128) -> Option<ServerId> {
+    Some(ServerId::new(bits))
+}
+
+const fn process(id: u128, min_age: Duration) -> Identity {
+    let id = ServerId::new(id);
+    Identity::Known { id, min_age }
+}
+
+fn key(slot: u16) -> Resource {
+    Resource::new(with_slot_tag("r", slot)).unwrap()
+}
+
+fn ttl(millis: u32) -> Ttl {
+    Ttl::new(millis * MS).unwrap()
+}
+
+fn server(masters: impl IntoIterator<Item = (Slots, Identity)>) -> ServerInfo {
+    let mut server = ServerInfo::default();
+    server.masters.extend(masters);
+    server
+}
+
+/// Records a new connection to a standalone server, and returns the remaining pause.
+fn meet(restarts: &Restarts, identity: Identity) -> Option<Duration> {
+    restarts.on_handshake(&server([(Slots::all(), identity)]));
+    let until = restarts.paused_until(&key(0));
+    until.map(|until| until - Instant::now())
+}
+
+/// Records a handshake with a cluster whose two masters own slots 0 to 9 and 10 to 19.
+fn meet_cluster(restarts: &Restarts, identities: [Identity; 2]) {
+    let slots = [0..=9, 10..=19].map(|range| Slots::from_iter([range]));
+    restarts.on_handshake(&server(slots.into_iter().zip(identities)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_client_only_waits_for_the_rest_of_the_first_second() {
+    let pause = |min_age| meet(&Restarts::new(false), process(1, min_age));
+    assert_eq!(pause(Duration::ZERO), Some(1000 * MS));
+    assert_eq!(pause(700 * MS), Some(300 * MS));
+    assert_eq!(pause(1000 * MS), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_another_process_causes_a_pause_and_a_check() {
+    let restarts = Restarts::new(false);
+    let mut detected = restarts.subscribe();
+    assert_eq!(meet(&restarts, process(1, OLD)), None);
+    restarts.on_connect_failure();
+    assert_eq!(meet(&restarts, process(1, OLD)), None);
+    assert_eq!(*detected.borrow(), None);
+
+    assert_eq!(meet(&restarts, process(2, OLD)), Some(1000 * MS));
+    assert_eq!(*detected.borrow_and_update(), Some(Instant::now()));
+    advance(400 * MS).await;
+    assert_eq!(meet(&restarts, process(2, OLD)), Some(600 * MS));
+    assert!(!detected.has_changed().unwrap());
+    advance(600 * MS).await;
+    assert_eq!(restarts.paused_until(&key(0)), None);
+    assert_eq!(locked(&restarts.state).restart_count, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_client_that_saw_an_outage_ignores_the_uptime() {
+    let restarts = Restarts::new(false);
+    restarts.on_connect_failure();
+    assert_eq!(meet(&restarts, process(1, OLD)), Some(1000 * MS));
+}
+
+#[tokio::test(start_paused = true)]
+async fn anonymous_server_is_checked_after_every_reconnect_but_only_paused_after_an_outage() {
+    let restarts = Restarts::new(false);
+    let mut detected = restarts.subscribe();
+    assert_eq!(meet(&restarts, Identity::Anonymous), None);
+    let mut repeat = server([(Slots::all(), Identity::Anonymous)]);
+    repeat.is_repeat = true;
+    restarts.on_handshake(&repeat);
+    assert!(!detected.has_changed().unwrap());
+    advance(1000 * MS).await;
+    assert!(!restarts.claim_beat(&key(0)));
+    assert!(restarts.on_grant(&key(0), ttl(2000)));
+
+    assert_eq!(meet(&restarts, Identity::Anonymous), None);
+    assert_eq!(*detected.borrow_and_update(), Some(Instant::now()));
+    assert_eq!(locked(&restarts.state).restart_count, 0);
+
+    restarts.on_connect_failure();
+    assert_eq!(meet(&restarts, Identity::Anonymous), Some(1000 * MS));
+    assert!(detected.has_changed().unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn grant_needs_a_recent_answer_from_the_same_process() {
+    let restarts = Restarts::new(false);
+    let grant = || restarts.on_grant(&key(0), ttl(2000));
+    meet(&restarts, process(1, OLD));
+    advance(250 * MS).await;
+    assert!(grant());
+    advance(MS).await;
+    assert!(!grant());
+    assert!(restarts.on_answer(&key(0), id(1)));
+    assert!(grant());
+
+    // Only a handshake starts the pause, because `INFO` also works while a server is loading.
+    assert!(!restarts.on_answer(&key(0), id(2)));
+    assert!(!grant());
+    advance(5000 * MS).await;
+    assert_eq!(meet(&restarts, process(2, OLD)), Some(1000 * MS));
+    assert!(!grant());
+}
+
+#[tokio::test(start_paused = true)]
+async fn declined_heartbeat_only_covers_earlier_grants() {
+    let restarts = Restarts::new(false);
+    meet(&restarts, process(1, OLD));
+    let asked_at = Instant::now();
+    advance(MS).await;
+    restarts.on_declined(&key(0), asked_at);
+    assert!(restarts.vouches_for(&key(0), asked_at));
+    assert!(!restarts.on_grant(&key(0), ttl(2000)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_share_a_heartbeat_unless_it_is_stuck() {
+    let restarts = Restarts::new(false);
+    meet(&restarts, process(1, OLD));
+    assert!(!restarts.claim_beat(&key(0)));
+    advance(200 * MS).await;
+    assert!(restarts.claim_beat(&key(0)));
+    advance(499 * MS).await;
+    assert!(!restarts.claim_beat(&key(0)) && !restarts.claim_early_beat(&key(0)));
+    advance(MS).await;
+    assert!(restarts.claim_beat(&key(0)));
+    restarts.on_beat_end(&key(0));
+    assert!(!restarts.claim_beat(&key(0)) && restarts.claim_early_beat(&key(0)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_masters_are_paused_and_watched_separately() {
+    let restarts = Restarts::new(true);
+    meet_cluster(&restarts, [process(1, OLD), process(2, OLD)]);
+    restarts.on_grant(&key(12), ttl(2000));
+    assert_eq!(restarts.claim_beats_for_locks(), []);
+    advance(500 * MS).await;
+    assert_eq!(restarts.claim_beats_for_locks(), [key(12)]);
+
+    meet_cluster(&restarts, [process(1, OLD), process(3, OLD)]);
+    let until = restarts.paused_until(&key(15));
+    assert_eq!(until, Some(Instant::now() + 1000 * MS));
+    assert_eq!(restarts.paused_until(&key(3)), None);
+
+    advance(1500 * MS).await;
+    assert_eq!(restarts.claim_beats_for_locks(), []);
+    assert!(restarts.claim_beat(&key(12)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unavailable_master_is_paused_once_it_is_back_only_if_it_has_changed() {
+    let restarts = Restarts::new(true);
+    meet_cluster(&restarts, [process(1, OLD), process(2, OLD)]);
+    meet_cluster(&restarts, [Identity::Unavailable; 2]);
+    assert!(!restarts.is_anonymous());
+    meet_cluster(&restarts, [process(1, OLD), process(3, OLD)]);
+    assert_eq!(restarts.paused_until(&key(3)), None);
+    assert!(restarts.paused_until(&key(12)).is_some());
+}
