@@ -104,6 +104,25 @@ async fn adopt_excludes_connect_time_from_node_timeout_and_validity() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn releasing_a_lease_excludes_connect_time_from_node_timeout() {
+    let nodes = ["a", "b", "c"].map(MemoryNode::named);
+    let client = || redlock_on(nodes.clone(), [Some(200 * MS); 3]);
+    let lease = client().lock("r").await.unwrap().into_lease();
+    assert!(client().release(&lease).await.is_released());
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_is_released_even_if_the_call_is_cancelled_while_connecting() {
+    let nodes = ["a", "b", "c"].map(MemoryNode::named);
+    let client = || redlock_on(nodes.clone(), [Some(20 * MS); 3]);
+    let lease = client().lock("r").await.unwrap().into_lease();
+    let other = client();
+    assert!(other.release(&lease).now_or_never().is_none());
+    sleep(100 * MS).await;
+    assert!(!other.is_locked("r").await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
 async fn connect_time_is_excluded_from_node_timeout_for_reads() {
     let redlock = redlock([Some(200 * MS); 3]);
     assert!(!redlock.is_locked("r").await.unwrap());
