@@ -149,7 +149,7 @@ async fn cluster_masters_are_paused_and_watched_separately() {
     let restarts = Restarts::new(true);
     meet_cluster(&restarts, [process(1, OLD), process(2, OLD)]);
     restarts.on_grant(&key(12), ttl(2000));
-    assert_eq!(restarts.claim_beats_for_locks(), []);
+    assert!(restarts.claim_beats_for_locks().is_empty());
     advance(500 * MS).await;
     assert_eq!(restarts.claim_beats_for_locks(), [key(12)]);
 
@@ -159,7 +159,7 @@ async fn cluster_masters_are_paused_and_watched_separately() {
     assert_eq!(restarts.paused_until(&key(3)), None);
 
     advance(1500 * MS).await;
-    assert_eq!(restarts.claim_beats_for_locks(), []);
+    assert!(restarts.claim_beats_for_locks().is_empty());
     assert!(restarts.claim_beat(&key(12)));
 }
 
