@@ -151,7 +151,36 @@ async fn restart_of_one_of_three_nodes_delays_nothing_and_loses_nothing() {
     assert_eq!(restarted.elapsed().as_millis(), 0);
     sleep(10 * MS).await;
     assert!(held.is_valid());
+    // As on Redis, the paused node gets its keys once the head start is over.
+    assert_eq!(nodes.memory(0).keys().len(), 0);
+    sleep(RestartPolicy::HEAD_START).await;
     assert_eq!(nodes.memory(0).keys().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_new_grants_wait_after_a_lossless_restart() {
+    let nodes = Nodes::new(1);
+    let redlock = with_defaults(&nodes);
+    let lease = redlock
+        .lock("r")
+        .ttl(3 * SECOND)
+        .await
+        .unwrap()
+        .into_lease();
+    sleep(2500 * MS).await;
+    nodes.memory(0).crash();
+    nodes.memory(0).restart();
+    let restarted = Instant::now();
+    assert!(redlock.is_locked("r").await.unwrap());
+    let lease = redlock.extend(&lease, 3 * SECOND).await.unwrap();
+    let lease = redlock.adopt(&lease).await.unwrap().into_lease();
+    assert!(redlock.release(&lease).await.is_released());
+    assert_eq!(restarted.elapsed(), Duration::ZERO);
+
+    // The pause is longer than this TTL's node timeout, and than its validity.
+    let guard = redlock.lock("r").ttl(500 * MS).try_acquire().await;
+    assert!(guard.unwrap().unwrap().is_valid());
+    assert_eq!(restarted.elapsed(), RestartPolicy::HEAD_START);
 }
 
 #[tokio::test(start_paused = true)]

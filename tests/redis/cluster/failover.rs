@@ -13,7 +13,7 @@ use futures::future::{join_all, try_join_all};
 use redis::cluster::ClusterClient;
 use redlock_core::{FailureKind, KeyState, LockNode};
 use redlock_testkit::NodeExt;
-use redlocks::{Guard, Redlock, redis_rs::RedisNode};
+use redlocks::{Guard, Redlock, redis_rs::RedisNode, settings::RestartPolicy};
 use redlocks_tests::{
     Adapter,
     adapter::{AnyNode, TEST_TIMEOUT},
@@ -21,7 +21,10 @@ use redlocks_tests::{
     server::{Cluster, Options, Server},
     timeouts::wait_until,
 };
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 
 use crate::managed::support::{has_subscriber, redlock};
 use crate::support::{
@@ -218,6 +221,33 @@ async fn new_connections_ignore_foreign_cluster_at_former_master_address(adapter
 
     for state in join_all(nodes.iter().map(|node| node.inspect(held[0].resource()))).await {
         assert_ne!(state.unwrap(), KeyState::Free);
+    }
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    holder_checks_its_lock_after_a_failover_and_again_after_a_failback
+);
+async fn holder_checks_its_lock_after_a_failover_and_again_after_a_failback(adapter: Adapter) {
+    let (cluster, replica) = with_replica();
+    let node = adapter.cluster(cluster.urls());
+    let redlock = redlock(node.restart_policy(RestartPolicy::HeadStart).unwrap());
+    let name = name_on(&cluster, 0);
+    let lock = redlock.lock(&name).timeout(TEST_TIMEOUT);
+    let guard = lock.ttl(10 * TEST_TIMEOUT).await.unwrap();
+    for successor in [&replica, &cluster[0]] {
+        let is_in_sync = async || {
+            let info: String = successor.cmd(&["INFO", "replication"]).unwrap();
+            info.contains("master_link_status:up") && !successor.keys().unwrap().is_empty()
+        };
+        wait_until("the replica has the lock", is_in_sync).await;
+        let expiry = guard.lease().valid_until();
+        promote(successor);
+        // No regular renewal is due, and the periodic handshake would take a minute.
+        let is_checked = async || guard.lease().valid_until() > expiry;
+        let checked = wait_until("the holder checks its lock", is_checked);
+        timeout(TEST_TIMEOUT / 2, checked).await.unwrap();
+        wait_for_lock_cycle(&redlock, &name).await;
     }
 }
 

@@ -6,10 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::future::try_join_all;
 use redlock_testkit::NodeExt;
 use redlocks::{
     Guard, Redlock,
+    adapter::{Connection, Node},
     node::{Delivery, LockNode, Vote},
     redis_rs::{
         RedisNode,
@@ -19,9 +19,7 @@ use redlocks::{
 };
 use redlocks_examples::custom_redis_client;
 use redlocks_tests::{
-    Adapter,
-    adapter::AnyNode,
-    each_adapter,
+    Adapter, each_adapter,
     server::{Options, Proxy, Server},
     timeouts::{self, HOUR, MS, wait_until},
 };
@@ -29,22 +27,31 @@ use tokio::time::{sleep, timeout};
 
 use crate::support::{exists, resource, token, ttl};
 
-fn with_head_start(node: AnyNode) -> AnyNode {
+pub(super) fn with_head_start<C: Connection>(node: Node<C>) -> Node<C> {
     node.restart_policy(RestartPolicy::HeadStart).unwrap()
 }
 
-fn client(node: impl LockNode) -> Redlock {
+pub(super) fn client(node: impl LockNode) -> Redlock {
     timeouts::builder().node(node).build().unwrap()
 }
 
 /// Waits until the lock is renewed. With a TTL of an hour, only a restart causes that.
-async fn wait_for_check(guard: &Guard) {
+pub(super) async fn wait_for_check(guard: &Guard) {
     let expiry = guard.lease().valid_until();
     let is_checked = async || {
         guard.check().unwrap();
         guard.lease().valid_until() > expiry
     };
     wait_until("the holder checks its lock", is_checked).await;
+}
+
+/// Restarts the server after `node` has connected, and waits until the node has reached the new one.
+async fn restart_and_reconnect(server: &mut Server, node: &dyn LockNode) {
+    let name = resource("r");
+    node.inspect(&name).await.unwrap();
+    server.restart().unwrap();
+    let has_reconnected = async || node.inspect(&name).await.is_ok();
+    wait_until("the node reconnects", has_reconnected).await;
 }
 
 each_adapter!(try_acquire_and_check_succeed_on_a_new_server);
@@ -62,11 +69,7 @@ each_adapter!(timeout_during_the_pause_names_the_cause_and_the_opt_out);
 async fn timeout_during_the_pause_names_the_cause_and_the_opt_out(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     let node = with_head_start(adapter.node(&server));
-    node.check().await.unwrap();
-    server.restart().unwrap();
-    let old = node.info().server_id();
-    let has_reconnected = async || node.check().await.is_ok() && node.info().server_id() != old;
-    wait_until("the node reconnects", has_reconnected).await;
+    restart_and_reconnect(&mut server, &node).await;
     // Stop the clock, so that the pause outlasts the call on any machine.
     tokio::time::pause();
     let error = client(node).lock("r").timeout(MS).await.unwrap_err();
@@ -76,23 +79,21 @@ async fn timeout_during_the_pause_names_the_cause_and_the_opt_out(adapter: Adapt
     assert!(message.contains("restart_policy=trust"), "{message}");
 }
 
-each_adapter!(trust_strict_mode_and_quarantine_skip_the_head_start);
-async fn trust_strict_mode_and_quarantine_skip_the_head_start(adapter: Adapter) {
+each_adapter!(trust_and_quarantine_skip_the_head_start);
+async fn trust_and_quarantine_skip_the_head_start(adapter: Adapter) {
     let server = Options::new().persistent().start().unwrap();
     let open = |query| adapter.try_open(&(server.url() + query)).unwrap();
     assert!(open("").restarts().is_some());
+    assert!(open("").strict().restarts().is_some());
     let quarantine = RestartPolicy::Quarantine { max_ttl: ttl(1000) };
     for node in [
         open("?restart_policy=trust"),
         open("").restart_policy(RestartPolicy::Trust).unwrap(),
         open("").restart_policy(quarantine).unwrap(),
-        open("").strict(),
     ] {
         assert!(node.restarts().is_none());
         let _ = node.check().await;
-        tokio::time::pause();
-        assert!(node.connect().is_none_or(is_immediate));
-        tokio::time::resume();
+        assert!(!is_paused(&node));
     }
 }
 
@@ -101,6 +102,19 @@ fn is_immediate(connect: impl Future) -> bool {
     let mut connect = std::pin::pin!(connect);
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     (0..20).any(|_| connect.as_mut().poll(&mut context).is_ready())
+}
+
+fn is_paused(node: &dyn LockNode) -> bool {
+    format!("{:?}", node.info()).contains("just started")
+}
+
+// Otherwise, extending, adopting or inspecting a lock would wait for the pause too.
+each_adapter!(connecting_does_not_wait_for_the_pause);
+async fn connecting_does_not_wait_for_the_pause(adapter: Adapter) {
+    let mut server = Server::start().unwrap();
+    let node = with_head_start(adapter.node(&server));
+    restart_and_reconnect(&mut server, &node).await;
+    assert!(node.connect().is_none_or(is_immediate));
 }
 
 // Otherwise, a process that reached its quorum elsewhere and exited would leave the key behind.
@@ -141,13 +155,15 @@ async fn grant_that_is_held_back_through_a_second_restart_fails() {
         while redis::cmd("PING").exec_async(&mut manager).await.is_err() {}
     };
     restart(&mut server).await;
-    // The node trusts its last probe for 200 ms.
-    sleep(250 * MS).await;
+    // The node trusts the last answer for 250 ms.
+    sleep(300 * MS).await;
 
     let mut acquire = pin!(node.acquire(&name, &mine, ttl(60_000)));
-    let is_paused = async || format!("{:?}", node.info()).contains("just started");
     let held_back = async {
-        wait_until("the node has found the first restart", is_paused).await;
+        wait_until("the node has found the first restart", async || {
+            is_paused(&node)
+        })
+        .await;
         // Replies arrive in order, so the grant has been received by the time this completes.
         node.inspect(&name).await.unwrap();
     };
@@ -178,50 +194,15 @@ async fn reset_connection_causes_no_pause_and_no_loss(adapter: Adapter) {
     let node = with_head_start(adapter.open(&proxy.url()));
     let redlock = client(node.clone());
     let guard = redlock.lock("r").await.unwrap();
-    let before = server.calls("info").unwrap();
+    let before = server.calls("script|load").unwrap();
     proxy.cut();
-    // Each count sends an `INFO` of its own, and a handshake sends four.
-    let mut counts = 0;
     wait_until("the holder reconnects by itself", async || {
-        counts += 1;
-        server.calls("info").unwrap() >= before + counts + 4
+        server.calls("script|load").unwrap() > before
     })
     .await;
     node.check().await.unwrap();
-    assert!(node.connect().is_none_or(is_immediate));
+    assert!(!is_paused(&node));
     guard.extend(HOUR).await.unwrap();
-}
-
-each_adapter!(holder_sends_nothing_on_a_healthy_dedicated_connection);
-async fn holder_sends_nothing_on_a_healthy_dedicated_connection(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let proxy = Proxy::start(&server).unwrap();
-    let node = with_head_start(adapter.open(&proxy.url()));
-    // An explicit runtime turns off the renewal thread, which connects if this one is starved.
-    let builder = timeouts::builder().runtime(redlocks::runtime::TokioRuntime::new());
-    let _guard = builder.node(node).build().unwrap().lock("r").await.unwrap();
-    let before = proxy.traffic();
-    sleep(1000 * MS).await;
-    assert_eq!(proxy.traffic(), before);
-}
-
-#[tokio::test]
-async fn borrowed_connection_gets_a_few_probes_per_second() {
-    let server = Server::start().unwrap();
-    let manager = ConnectionManager::new(Client::open(server.url()).unwrap());
-    let redlock = client(RedisNode::borrow_unchecked(manager.await.unwrap()).unwrap());
-    let _held = redlock.lock("held").await.unwrap();
-    let started = Instant::now();
-    let before = server.calls("info").unwrap();
-    for round in 0..4 {
-        sleep(250 * MS).await;
-        let locks = (0..100).map(|n| redlock.lock(format!("{round}:{n}")).into_future());
-        try_join_all(locks).await.unwrap();
-    }
-    // The first count was an `INFO` too.
-    let probes = server.calls("info").unwrap() - before - 1;
-    let limit = 2 + started.elapsed().as_millis() / 100;
-    assert!((1..=limit).contains(&probes.into()), "{probes} probes");
 }
 
 #[tokio::test]

@@ -468,6 +468,35 @@ async fn connecting_waits_until_most_sentinels_have_switched() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn connecting_to_a_vanished_master_ends_when_it_is_replaced() {
+    /// A host that drops every packet.
+    struct Vanished;
+
+    #[async_trait]
+    impl Connector<ScriptedSentinel> for Vanished {
+        fn label(&self) -> String {
+            "master".to_owned()
+        }
+
+        async fn connect(&self, _: Duration) -> Result<Opened<ScriptedSentinel>, ClientError> {
+            future::pending().await
+        }
+
+        fn is_borrowed(&self) -> bool {
+            false
+        }
+    }
+
+    let sentinel = ScriptedSentinel::new(STEADY);
+    let make_master = |_: &str, _| -> Result<SharedConnector<_>, _> { Ok(Arc::new(Vanished)) };
+    let connector = SentinelConnector::new("main", vec![Arc::new(sentinel.clone())], make_master);
+    let mut connecting = connector.connect(DEFAULT_CONNECT_TIMEOUT);
+    timeout(500 * MS, &mut connecting).await.unwrap_err();
+    sentinel.show(SWITCHED);
+    timeout(300 * MS, connecting).await.unwrap().unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
 async fn veto_stands_until_it_expires_if_the_leader_hangs() {
     for view in [PROMOTING, SWITCHED] {
         let (connector, [.., leader]) = scripted([STEADY, STEADY, view]);

@@ -1,0 +1,285 @@
+//! Verifies how a node notices that its server has changed, using real Redis servers and a scripted
+//! proxy that keeps its clients' connections open.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+
+use futures::{FutureExt, StreamExt, future::try_join_all};
+use redlocks::{
+    adapter::{
+        ClientError, Command, Connection, Connector, FromUrl, Node, NodeUrl, Opened, ServerError,
+        SharedConnector, Value,
+    },
+    node::{LockNode, async_trait},
+    observe::{Observer, Warning},
+    redis_rs::RedisConnection,
+    runtime::TokioRuntime,
+    settings::RestartPolicy,
+};
+use redlocks_tests::{
+    Adapter,
+    adapter::with_test_timeouts,
+    each_adapter,
+    server::{FakeReply, FakeServer, Options, Proxy, Server},
+    timeouts::{self, LONG, MS},
+};
+use tokio::{
+    net::TcpListener,
+    time::{sleep, timeout},
+};
+
+use super::head_start::{client, wait_for_check, with_head_start};
+
+/// Routes each command to a shard by its key, as Envoy does. The first shard answers `INFO`. While a
+/// shard is down, its commands get an error reply.
+#[derive(Clone)]
+struct Gateway(Arc<[Shard]>);
+
+struct Shard {
+    connector: SharedConnector<RedisConnection>,
+    connection: tokio::sync::Mutex<Option<RedisConnection>>,
+}
+
+impl Gateway {
+    fn new<'a>(servers: impl IntoIterator<Item = &'a Server>) -> Self {
+        let shard = |server: &Server| Shard {
+            connector: RedisConnection::connector(&NodeUrl::parse(&server.url()).unwrap()).unwrap(),
+            connection: None.into(),
+        };
+        Self(servers.into_iter().map(shard).collect())
+    }
+
+    /// Returns a node that owns its connection to the gateway, and one that borrows it.
+    fn nodes(&self) -> [Node<Self>; 2] {
+        let connector: SharedConnector<Self> = Arc::new(self.clone());
+        let nodes = [Node::new(connector), Node::borrow_unchecked(self.clone())];
+        nodes.map(|node| with_head_start(with_test_timeouts(node.unwrap())))
+    }
+}
+
+impl Connection for Gateway {
+    async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
+        let last_digit = command
+            .routing_key()
+            .chars()
+            .last()
+            .and_then(|it| it.to_digit(10));
+        let shard = &self.0[last_digit.unwrap_or(0) as usize % self.0.len()];
+        let mut connection = shard.connection.lock().await;
+        if connection.is_none() {
+            *connection = shard
+                .connector
+                .connect(LONG)
+                .await
+                .ok()
+                .map(|it| it.connection);
+        }
+        if let Some(open) = &*connection {
+            match open.send(command).await {
+                Err(ClientError::Failed { .. }) => *connection = None,
+                reply => return reply,
+            }
+        }
+        Err(ClientError::Server(ServerError::new("upstream failure")))
+    }
+}
+
+#[async_trait]
+impl Connector<Self> for Gateway {
+    fn label(&self) -> String {
+        "gateway".to_owned()
+    }
+
+    async fn connect(&self, _: Duration) -> Result<Opened<Self>, ClientError> {
+        Ok(Opened::new(self.clone()))
+    }
+
+    fn is_borrowed(&self) -> bool {
+        false
+    }
+}
+
+#[derive(Debug, Default)]
+struct RestartLog(Mutex<Vec<String>>);
+
+impl Observer for RestartLog {
+    fn warning(&self, warning: &Warning) {
+        if let Warning::Restart { label, .. } = warning {
+            self.0.lock().unwrap().push(label.to_string());
+        }
+    }
+}
+
+fn has_detected_restart(node: &dyn LockNode) -> bool {
+    node.restarts().unwrap().next().now_or_never().is_some()
+}
+
+/// Long enough for the answer to a heartbeat to go stale.
+const STALE: Duration = Duration::from_millis(300);
+
+#[tokio::test]
+async fn holder_behind_a_proxy_learns_of_a_restart_and_reports_it_once() {
+    let mut server = Server::start().unwrap();
+    for node in Gateway::new([&server]).nodes() {
+        let log = Arc::<RestartLog>::default();
+        let builder = timeouts::builder().observer(Arc::clone(&log));
+        let redlock = builder.node(node.clone()).build().unwrap();
+        let guard = redlock.lock("r").await.unwrap();
+        server.restart().unwrap();
+        // The periodic handshake would take a minute.
+        timeout(LONG / 2, guard.lost()).await.unwrap();
+        redlock.lock("other").await.unwrap().release().await;
+        assert_eq!(*log.0.lock().unwrap(), [node.label()]);
+    }
+}
+
+#[tokio::test]
+async fn idle_client_behind_a_proxy_pauses_after_a_restart() {
+    let mut server = Server::start().unwrap();
+    let gateway = Gateway::new([&server]);
+    for node in gateway.nodes() {
+        node.check().await.unwrap();
+        server.restart().unwrap();
+        while gateway.send(&Command::new("PING")).await.is_err() {}
+        sleep(STALE).await;
+        let started = Instant::now();
+        let guard = client(node).lock("r").try_acquire().await.unwrap().unwrap();
+        assert!(started.elapsed() >= RestartPolicy::HEAD_START);
+        guard.release().await.check().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn shards_behind_a_proxy_are_not_mistaken_for_restarts() {
+    let servers = [(); 3].map(|()| Server::start().unwrap());
+    for node in Gateway::new(&servers).nodes() {
+        let redlock = client(node.clone());
+        for name in ["r0", "r1", "r2"] {
+            redlock.lock(name).await.unwrap().release().await;
+            sleep(STALE).await;
+        }
+        assert!(!has_detected_restart(&node));
+    }
+}
+
+#[tokio::test]
+async fn other_shards_grant_locks_while_the_one_that_answers_info_is_down() {
+    let mut servers = [(); 2].map(|()| Server::start().unwrap());
+    let clients = Gateway::new(&servers).nodes().map(client);
+    for redlock in &clients {
+        redlock.check().await.unwrap();
+    }
+    servers[0].kill();
+    sleep(STALE).await;
+    for redlock in &clients {
+        let guard = redlock.lock("r1").try_acquire().await.unwrap();
+        guard.unwrap().release().await.check().unwrap();
+    }
+}
+
+each_adapter!(node_sends_a_few_heartbeats_per_second_and_only_while_it_has_locks);
+async fn node_sends_a_few_heartbeats_per_second_and_only_while_it_has_locks(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = Proxy::start(&server).unwrap();
+    // An explicit runtime turns off the renewal thread, which connects if this one is starved.
+    let builder = timeouts::builder().runtime(TokioRuntime::new());
+    let redlock = builder.node(with_head_start(adapter.open(&proxy.url())));
+    let redlock = redlock.build().unwrap();
+    redlock.check().await.unwrap();
+    let traffic = proxy.traffic().requests.arrived;
+    sleep(STALE).await;
+    assert_eq!(proxy.traffic().requests.arrived, traffic);
+
+    let held = redlock.lock("held").await.unwrap();
+    let started = Instant::now();
+    let before = server.calls("info").unwrap();
+    for round in 0..4 {
+        sleep(STALE).await;
+        let locks = (0..100).map(|n| redlock.lock(format!("{round}:{n}")).into_future());
+        try_join_all(locks).await.unwrap();
+    }
+    // The first count was an `INFO` too.
+    let beats = server.calls("info").unwrap() - before - 1;
+    let limit = 2 + started.elapsed().as_millis() / 100;
+    assert!((1..=limit).contains(&beats.into()), "{beats} heartbeats");
+
+    held.release().await;
+    let is_silent = async || {
+        let traffic = proxy.traffic().requests.arrived;
+        sleep(2 * STALE).await;
+        proxy.traffic().requests.arrived == traffic
+    };
+    timeouts::wait_until("the heartbeats stop", is_silent).await;
+}
+
+each_adapter!(server_that_denies_info_gets_no_heartbeats_but_a_check_after_each_reconnect);
+async fn server_that_denies_info_gets_no_heartbeats_but_a_check_after_each_reconnect(
+    adapter: Adapter,
+) {
+    let rules = ["~*", "&*", "+@all", "-info"];
+    let mut server = Options::new().user("app", "secret", rules).start().unwrap();
+    let node = with_head_start(adapter.open(&server.url_for("app").unwrap())).allow_eviction();
+    let builder = timeouts::builder().runtime(TokioRuntime::new());
+    let redlock = builder.node(node).build().unwrap();
+    let guard = redlock.lock("r").await.unwrap();
+    server.cmd::<()>(&["ACL", "LOG", "RESET"]).unwrap();
+    sleep(2 * STALE).await;
+    redlock.lock("other").await.unwrap().release().await;
+    let denials: Vec<redis::Value> = server.cmd(&["ACL", "LOG"]).unwrap();
+    assert_eq!(denials, []);
+
+    server
+        .cmd::<()>(&["CLIENT", "KILL", "USER", "app"])
+        .unwrap();
+    wait_for_check(&guard).await;
+    server.restart().unwrap();
+    timeout(LONG, guard.lost()).await.unwrap();
+}
+
+/// `fred` reads `INFO` itself when it connects, and rejects such a server.
+#[tokio::test]
+async fn info_that_is_not_utf_8_still_identifies_the_server() {
+    let server = Server::start().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    let info = b"$89\r\nconfig_file:/caf\xe9\r\nrun_id:0123456789abcdef0123456789abcdef\r\n\
+        maxmemory_policy:noeviction\r\n\r\n";
+    fake.set_reply("INFO", FakeReply::Bytes(info));
+    let node = Adapter::REDIS_RS.open(&fake.url());
+    node.check().await.unwrap();
+    assert!(node.info().server_id().is_some());
+}
+
+each_adapter!(strict_holder_checks_its_lock_after_a_failover);
+async fn strict_holder_checks_its_lock_after_a_failover(adapter: Adapter) {
+    let [old, new] = [(); 2].map(|()| Options::new().persistent().start().unwrap());
+    let proxy = Proxy::start(&old).unwrap();
+    let redlock = client(with_head_start(adapter.open(&proxy.url())).strict());
+    let guard = redlock.lock("r").await.unwrap();
+    let failed_over = Instant::now();
+    proxy.redirect_to(&new);
+    proxy.cut();
+    timeout(LONG, guard.lost()).await.unwrap();
+    let _next = redlock.lock("other").await.unwrap();
+    assert!(failed_over.elapsed() >= RestartPolicy::HEAD_START);
+}
+
+each_adapter!(holder_only_redials_an_unresponsive_server_without_tls);
+async fn holder_only_redials_an_unresponsive_server_without_tls(adapter: Adapter) {
+    for (options, wait, redials) in [
+        (Options::new(), LONG / 2, true),
+        (Options::new().tls(), 1500 * MS, false),
+    ] {
+        let mut server = options.start().unwrap();
+        let builder = timeouts::builder().runtime(TokioRuntime::new());
+        let builder = builder.node(with_head_start(adapter.node(&server)));
+        let _guard = builder.build().unwrap().lock("r").await.unwrap();
+        server.kill();
+        let listener = TcpListener::bind(("127.0.0.1", server.port()))
+            .await
+            .unwrap();
+        let _first = timeout(LONG, listener.accept()).await.unwrap().unwrap();
+        assert_eq!(timeout(wait, listener.accept()).await.is_ok(), redials);
+    }
+}
