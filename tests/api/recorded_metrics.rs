@@ -11,6 +11,7 @@ use redlocks::{
     Redlock,
     node::{Resource, Token, Ttl},
     observe::{MetricsObserver, Observer},
+    settings::RestartPolicy,
 };
 use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::sleep;
@@ -58,6 +59,7 @@ async fn scenario(observer: Arc<dyn Observer>) {
     lock.try_acquire().await.unwrap_err();
     nodes[0].restart();
     nodes[1].restart();
+    sleep(RestartPolicy::HEAD_START).await;
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
     let election = redlock.leader("job:42");
     election
@@ -192,6 +194,7 @@ fn assert_default_metrics(recorded: &BTreeMap<String, Recorded>) {
         1.0
     );
     assert_eq!(sum("redlock_warnings_total", &["b", "no_persistence"]), 1.0);
+    assert_eq!(sum("redlock_warnings_total", &["b", "restart"]), 1.0);
     assert_eq!(
         sum("redlock_extensions_total", &["holder", "extended"]),
         1.0

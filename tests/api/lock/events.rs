@@ -13,6 +13,7 @@ use redlocks::{
     Error, Redlock, RedlockBuilder, Renewal, Retry,
     node::Resource,
     observe::{Event, EventKind, NodeFailed, NodeRecovered, Observer, Warning},
+    settings::RestartPolicy,
 };
 use redlocks_tests::FLUSH_TIMEOUT;
 use tokio::time::{Instant, sleep};
@@ -218,6 +219,7 @@ async fn failed_node_is_reported_once_per_call() {
 async fn unresponsive_node_is_reported_at_node_timeout() {
     let nodes = Nodes::new(3);
     let (redlock, log) = observed_client(&nodes, Renewal::off());
+    nodes.memory(2).restart_policy(RestartPolicy::Trust);
     nodes.memory(2).hang();
     let guard = redlock.lock("r").await.unwrap();
     log.read();

@@ -7,6 +7,7 @@ use redlock_testkit::{Fault, NodeExt, RequestKind};
 use redlocks::{
     Error, Retry,
     node::{Capability, Delivery, FailureKind, Resource, Token, Ttl, Vote},
+    settings::RestartPolicy,
 };
 use tokio::time::{Instant, sleep};
 
@@ -42,6 +43,7 @@ async fn retry_limit_applies_to_no_quorum_but_not_contention() {
 #[tokio::test(start_paused = true)]
 async fn reaching_quorum_resets_retry_count() {
     let nodes = Nodes::new(3);
+    (0..2).for_each(|node| nodes.memory(node).restart_policy(RestartPolicy::Trust));
     let redlock = nodes.redlock();
     nodes.occupy([0, 1, 2], "r", 10 * SECOND).await;
     (0..3).for_each(|node| nodes.memory(node).disable(Capability::Notifications));
