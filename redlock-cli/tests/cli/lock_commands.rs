@@ -232,13 +232,10 @@ fn node_timeout_limits_wait_for_unresponsive_node() {
     let cli = TestCli::start();
     let unresponsive = FakeServer::start(&cli.servers[0]).unwrap();
     unresponsive.set_reply("SET", FakeReply::NoReply);
+    // The fake server would answer a heartbeat out of order, in place of the `SET`.
+    let url = unresponsive.url() + "?restart_policy=trust";
     let mut command = redlock(&["lock", "a", "10s", "--node-timeout", "123ms"]);
-    let output = CommandOutput::new(
-        command
-            .env("REDLOCK_NODES", unresponsive.url())
-            .output()
-            .unwrap(),
-    );
+    let output = CommandOutput::new(command.env("REDLOCK_NODES", url).output().unwrap());
     assert_eq!(output.code, Some(3), "{output:?}");
     assert!(
         output.stderr.contains("timed out after 123 ms"),
@@ -424,10 +421,11 @@ fn interrupted_acquire_releases_partial_lock() {
     unresponsive
         .iter()
         .for_each(|fake| fake.set_reply("SET", FakeReply::NoReply));
+    // The fake servers would answer a heartbeat out of order, in place of the `SET`.
     let urls = [
         cli.servers[0].url(),
-        unresponsive[0].url(),
-        unresponsive[1].url(),
+        unresponsive[0].url() + "?restart_policy=trust",
+        unresponsive[1].url() + "?restart_policy=trust",
     ];
     let mut command = redlock(&["lock", "a", "10m", "--wait", "2m", "--node-timeout", "2m"]);
     let mut waiter = RunningCommand::start(command.env("REDLOCK_NODES", urls.join(" ")));

@@ -80,9 +80,10 @@ async fn standalone_url_for_cluster_fails_for_every_resource(adapter: Adapter) {
 
     let owner = cluster.owner(cluster.slot("r").unwrap()).unwrap();
     // If the ACL denies `INFO`, the connection check's probe keys reveal the cluster. If it denies
-    // those too, the first redirection does.
-    for (user, master) in [("blind", owner), ("restricted", (owner + 1) % 3)] {
-        let member = redlock(adapter.open(&cluster[master].url_for(user).unwrap()));
+    // those too, the first redirection does, once the node may send an acquire.
+    let open = |user, master: usize| adapter.open(&cluster[master].url_for(user).unwrap());
+    let restricted = open("restricted", (owner + 1) % 3).allow_eviction();
+    for member in [open("blind", owner), restricted].map(redlock) {
         let error = member.lock("r").await.unwrap_err();
         assert!(
             error.to_string().contains("redis-cluster://127.0.0.1:"),
@@ -103,7 +104,8 @@ each_adapter!(cluster_mode_proxy_is_accepted_if_it_serves_all_slots);
 async fn cluster_mode_proxy_is_accepted_if_it_serves_all_slots(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = FakeServer::start(&server).unwrap();
-    proxy.set_reply("INFO", FakeReply::Bytes(b"$18\r\nredis_mode:cluster\r\n"));
+    let info = b"$47\r\nredis_mode:cluster\r\nmaxmemory_policy:noeviction\r\n";
+    proxy.set_reply("INFO", FakeReply::Bytes(info));
     assert_lock_cycle_works(&redlock(adapter.open(&proxy.url()))).await;
 
     proxy.set_reply(

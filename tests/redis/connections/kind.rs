@@ -50,8 +50,8 @@ impl Kind {
         timeouts: Timeouts,
         policy: RestartPolicy,
     ) -> Result<Arc<dyn LockNode>, BoxError> {
-        let redis = |node: RedisNode| configure(node, timeouts, policy);
-        let fred = |node: FredNode| configure(node, timeouts, policy);
+        let redis = |node: RedisNode| configure(with_opt_out(node, url), timeouts, policy);
+        let fred = |node: FredNode| configure(with_opt_out(node, url), timeouts, policy);
         let is_long = timeouts == Timeouts::Long;
         match self {
             Self::RedisUrl => redis(RedisNode::open(url)?),
@@ -97,6 +97,15 @@ impl Kind {
             Self::FredUrl => fred(FredNode::open(url)?),
             Self::FredConfig => fred(FredNode::new(Config::from_url(url)?)?),
         }
+    }
+}
+
+/// Applies the URL's `allow_eviction` parameter, which client libraries drop.
+fn with_opt_out<C: Connection>(node: Node<C>, url: &str) -> Node<C> {
+    if url.contains("allow_eviction=true") {
+        node.allow_eviction()
+    } else {
+        node
     }
 }
 

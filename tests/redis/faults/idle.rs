@@ -53,7 +53,11 @@ async fn try_acquire_survives_failover_while_idle(adapter: Adapter) {
             old.make_read_only().unwrap();
             proxy.redirect_to(&new);
         };
-        assert_try_acquire_succeeds(adapter.open(&url_with_credentials(&proxy)), failover).await;
+        let mut node = adapter.open(&url_with_credentials(&proxy));
+        if rules.contains(&"-info") {
+            node = node.allow_eviction();
+        }
+        assert_try_acquire_succeeds(node, failover).await;
     }
 }
 

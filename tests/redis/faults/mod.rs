@@ -9,7 +9,10 @@
 //!
 //! If every kind of connection must recover from the fault, add it to `redlocks_tests::outages`.
 
+mod advice;
+mod eviction;
 mod head_start;
+mod heartbeat;
 mod idle;
 mod lagging_replica;
 mod no_persistence;

@@ -133,7 +133,9 @@ async fn persistent_and_quarantined_servers_cause_no_warning(adapter: Adapter) {
     assert_eq!(quarantined.info().volatile_uptime(), None);
     for node in [
         adapter.node(&persistent),
-        adapter.open(&without_info.url_for("poor").unwrap()),
+        adapter
+            .open(&without_info.url_for("poor").unwrap())
+            .allow_eviction(),
     ] {
         let (redlock, log) = redlock(&node, ttl(60_000));
         lock(&redlock).await;

@@ -130,7 +130,7 @@ async fn documented_acl_allows_locking(adapter: Adapter) {
     let server = Server::start().unwrap();
     let mut user = vec!["ACL", "SETUSER", "u", "on", ">secret", "~lock:*"];
     user.extend([
-        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha",
+        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+info",
     ]);
     server.cmd::<()>(&user).unwrap();
     let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
@@ -154,7 +154,7 @@ async fn documented_acl_allows_locking(adapter: Adapter) {
     );
     node.inspect(&name).await.unwrap();
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-    assert_eq!(node.info().server_id(), None);
+    assert!(node.info().server_id().is_some());
     assert_misconfigured(&node, "permissions").await;
 }
 
@@ -204,8 +204,11 @@ async fn requests_to_replica_fail_even_if_acl_denies_info(adapter: Adapter) {
     ];
     server.cmd::<()>(&user).unwrap();
     // Without `INFO`, the node can't tell that the server is a replica.
-    let node = adapter.open(&format!("redis://u:secret@127.0.0.1:{}", server.port()));
+    let node = adapter
+        .open(&format!("redis://u:secret@127.0.0.1:{}", server.port()))
+        .allow_eviction();
     assert_eq!(acquire(&node).await.unwrap(), Vote::granted());
+    assert_eq!(node.info().server_id(), None);
     server.make_read_only().unwrap();
     assert_rejected(&node, "READONLY You can't write").await;
     let error = node

@@ -56,7 +56,7 @@ async fn unfenced_locks_work_when_acl_denies_time_and_info() {
     server
         .cmd::<()>(&["ACL", "SETUSER", "default", "-time", "-info"])
         .unwrap();
-    let redlock = redlocks::open(server.url()).unwrap();
+    let redlock = redlocks::open(server.url() + "?allow_eviction=true").unwrap();
     let guard = redlock.lock_all(["a", "b"]).await.unwrap();
     assert!(guard.release().await.is_released());
     redlock.lock("a").fenced().await.unwrap_err();

@@ -73,8 +73,10 @@ async fn evicting_server_warns_once_if_eviction_is_allowed() {
     let label = format!("127.0.0.1:{} ", server.port());
     let lines: Vec<_> = log.lines().filter(|line| line.contains(&label)).collect();
     assert_eq!(lines.len(), 1, "{log}");
+    let remedy =
+        "maxmemory-policy to noeviction, or if it is also a cache, keep locks on another server";
     assert!(
-        lines[0].contains("WARN") && lines[0].ends_with("maxmemory-policy to noeviction"),
+        lines[0].contains("WARN") && lines[0].ends_with(remedy),
         "{log}"
     );
 }

@@ -150,7 +150,7 @@ each_adapter!(documented_acl_allows_list_and_reset);
 async fn documented_acl_allows_list_and_reset(adapter: Adapter) {
     let server = Server::start().unwrap();
     let lock = [
-        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha",
+        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+info",
     ];
     let operator = node_with_acl(
         adapter,

@@ -214,7 +214,7 @@ each_adapter!(fencing_requires_acl_for_time_and_counter_keys);
 async fn fencing_requires_acl_for_time_and_counter_keys(adapter: Adapter) {
     let keys = ["~r", "~redlocks:fence*"];
     let allowed = [
-        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+time",
+        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+info", "+time",
     ];
     let required: Vec<_> = keys.into_iter().chain(allowed).collect();
     let without = |omitted: &str| {

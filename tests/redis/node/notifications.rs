@@ -139,7 +139,7 @@ each_adapter!(resp3 release_works_without_acl_permission_to_publish);
 async fn release_works_without_acl_permission_to_publish(adapter: Adapter) {
     let server = Server::start().unwrap();
     let needed = [
-        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha",
+        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+info",
     ];
     let cases: [&[&str]; 3] = [
         &[],
@@ -165,7 +165,7 @@ each_adapter!(resp3 documented_acl_allows_notifications);
 async fn documented_acl_allows_notifications(adapter: Adapter) {
     let server = Server::start().unwrap();
     let rules = [
-        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+ping",
+        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+info", "+ping",
     ];
     let pubsub = ["+publish", "+subscribe", "+unsubscribe", "&redlocks:*"];
     let queue = ["+exists", "+zadd", "+zrem", "+zrange", "+zcard"];

@@ -314,7 +314,7 @@ async fn quarantine_requires_acl_permission_for_info(adapter: Adapter) {
         .unwrap();
     end_quarantine(&server);
     let url = server.url_for("poor").unwrap();
-    let node = adapter.open(&url);
+    let node = adapter.open(&url).allow_eviction();
     node.check().await.unwrap();
     assert!(try_acquire(&node, "trusted").await.is_ok());
     let node = node

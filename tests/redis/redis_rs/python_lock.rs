@@ -267,7 +267,7 @@ async fn release_signals_when_server_is_out_of_memory() {
 #[tokio::test]
 async fn release_succeeds_when_acl_denies_signals() {
     let base = [
-        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha",
+        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+info",
     ];
     let extra = ["+rpush"];
     let keys = ["~lock:*", "~lock-signal:*"];

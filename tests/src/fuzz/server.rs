@@ -27,7 +27,8 @@ pub(super) fn fake_node(
         messages,
     };
     let connector: SharedConnector<FakeClient> = Arc::new(client);
-    Node::new(connector).unwrap()
+    // The replies to `INFO` rarely name an eviction policy, which would stop every acquire early.
+    Node::new(connector).unwrap().allow_eviction()
 }
 
 #[derive(Clone)]

@@ -37,7 +37,9 @@ pub(super) fn prepare(outage: Outage) -> Result<Harness<Redis>, BoxError> {
         process.set_password("another")?;
     }
     let url = match outage {
-        Outage::RejectedSubscriptions | Outage::RejectedQueries => fake.url(),
+        Outage::RejectedSubscriptions => fake.url(),
+        // The node can't read the eviction policy without `INFO`.
+        Outage::RejectedQueries => fake.url() + "?allow_eviction=true",
         _ => proxy.url(),
     };
     Ok(Harness::new(outage, Redis { process, fake }, proxy, url))
