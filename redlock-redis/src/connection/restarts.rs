@@ -101,7 +101,7 @@ impl Restarts {
             has_restarted |= was_known && !pause.is_zero();
             if let Some(id) = identity.id() {
                 master.id = Some(id);
-                master.vouched_until = Some(now + self.max_answer_age());
+                master.vouched_until = Some(now + MAX_ANSWER_AGE);
                 master.asked_at = now;
             }
             state.masters.push(master);
@@ -148,7 +148,7 @@ impl Restarts {
 
     /// Returns `true` if the caller has to send the master of `key` its regular heartbeat.
     pub(crate) fn claim_beat(&self, key: &Resource) -> bool {
-        self.claim(key, self.interval())
+        self.claim(key, INTERVAL)
     }
 
     /// Like [`claim_beat`](Self::claim_beat), but only waits for a heartbeat that is in flight.
@@ -161,7 +161,7 @@ impl Restarts {
         let now = Instant::now();
         let claim = |master: &mut Master| {
             let (key, _) = master.locks.clone().filter(|(_, expiry)| *expiry > now)?;
-            master.claim_beat(self.interval()).then_some(key)
+            master.claim_beat(INTERVAL).then_some(key)
         };
         locked(&self.state)
             .masters
@@ -175,7 +175,7 @@ impl Restarts {
         let mut is_expected = true;
         self.update(key, |master| {
             is_expected = id.is_none() || id == master.id;
-            master.vouched_until = is_expected.then(|| Instant::now() + self.max_answer_age());
+            master.vouched_until = is_expected.then(|| Instant::now() + MAX_ANSWER_AGE);
         });
         self.answered.notify_waiters();
         is_expected
@@ -254,22 +254,6 @@ impl Restarts {
             .iter_mut()
             .find(|master| master.slots.contains(slot))
     }
-
-    /// Returns the time between heartbeats. A cluster's master takes seconds to rejoin, so its
-    /// heartbeats only have to fit into the head start.
-    const fn interval(&self) -> Duration {
-        if self.is_cluster {
-            MAX_INTERVAL
-        } else {
-            INTERVAL
-        }
-    }
-
-    /// Returns how long an answer covers new grants. The margin keeps a busy client from waiting for
-    /// a heartbeat that is slightly late.
-    fn max_answer_age(&self) -> Duration {
-        self.interval() + Duration::from_millis(50)
-    }
 }
 
 impl Master {
@@ -311,8 +295,12 @@ impl Master {
 
 const HEAD_START: Duration = RestartPolicy::HEAD_START;
 
-/// The time between heartbeats. A restart behind a proxy can only go unnoticed if it's this quick.
+/// The time between heartbeats.
 const INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long an answer covers new grants, so only a quicker change of server can skip the pause. The
+/// margin over [`INTERVAL`] keeps a busy client from waiting for a heartbeat that is slightly late.
+const MAX_ANSWER_AGE: Duration = Duration::from_millis(250);
 
 /// The longest time between heartbeats that leaves a holder half of its head start.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);

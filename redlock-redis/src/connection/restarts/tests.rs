@@ -150,7 +150,7 @@ async fn cluster_masters_are_paused_and_watched_separately() {
     meet_cluster(&restarts, [process(1, OLD), process(2, OLD)]);
     restarts.on_grant(&key(12), ttl(2000));
     assert!(restarts.claim_beats_for_locks().is_empty());
-    advance(500 * MS).await;
+    advance(200 * MS).await;
     assert_eq!(restarts.claim_beats_for_locks(), [key(12)]);
 
     meet_cluster(&restarts, [process(1, OLD), process(3, OLD)]);
@@ -158,7 +158,7 @@ async fn cluster_masters_are_paused_and_watched_separately() {
     assert_eq!(until, Some(Instant::now() + 1000 * MS));
     assert_eq!(restarts.paused_until(&key(3)), None);
 
-    advance(1500 * MS).await;
+    advance(1800 * MS).await;
     assert!(restarts.claim_beats_for_locks().is_empty());
     assert!(restarts.claim_beat(&key(12)));
 }
