@@ -55,10 +55,10 @@ pub async fn order(
     task.await.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
-/// Waits up to a second for the customer's lock, and holds it until the order is stored.
+/// Waits up to two seconds for the customer's lock, and holds it until the order is stored.
 pub async fn order_with_lock(redlock: Redlock, pool: PgPool, customer: i64) -> StatusCode {
     let lock = redlock.lock(format!("lock:customer:{customer}"));
-    let guard = match lock.timeout(Duration::from_secs(1)).await {
+    let guard = match lock.timeout(Duration::from_secs(2)).await {
         Ok(guard) => guard,
         Err(error) if error.is_contended() => return StatusCode::CONFLICT,
         Err(error) if error.is_transient() => return StatusCode::SERVICE_UNAVAILABLE,
