@@ -4,7 +4,8 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt, stream::BoxStream};
 use redlock_core::{
-    Capability, Delivery, FailureKind, NodeError, Notification, Resource, Token, Ttl, Vote,
+    Capability, Delivery, FailureKind, NodeError, Notification, Resource, RestartPolicy, Token,
+    Ttl, Vote,
 };
 
 use crate::{
@@ -113,6 +114,7 @@ fn crash_or_disconnect_ends_streams_after_unread_notifications() {
     let end: [fn(&MemoryNode); 2] = [MemoryNode::crash, MemoryNode::close_subscriptions];
     for end in end {
         let fixture = fixture();
+        fixture.node.restart_policy(RestartPolicy::Trust);
         let mut stream = fixture.subscribe();
         fixture.acquire_and_release();
         end(&fixture.node);
@@ -264,6 +266,7 @@ impl std::task::Wake for ReentrantWaker {
 #[test]
 fn reentrant_waker_does_not_deadlock() {
     let fixture = fixture();
+    fixture.node.restart_policy(RestartPolicy::Trust);
     let waker = Arc::new(ReentrantWaker(fixture.node.clone(), fixture.orders.clone())).into();
     let mut context = std::task::Context::from_waker(&waker);
     let mut stream = fixture.subscribe();

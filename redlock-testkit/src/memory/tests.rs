@@ -66,6 +66,7 @@ impl MemoryNodeTest {
 #[test]
 fn crashed_node_is_unreachable_and_restarts_with_its_data() {
     let fixture = fixture();
+    fixture.node.restart_policy(RestartPolicy::Trust);
     fixture.assert_granted("t");
     let before = fixture.node.info().server_id();
     fixture.node.crash();
@@ -88,9 +89,32 @@ fn node_restarts_empty_after_data_loss() {
     fixture.node.crash_with_data_loss();
     fixture.node.restart();
     assert!(fixture.node.keys().is_empty());
-    assert!(fixture.node.connect().is_some(), "expected a pause");
     fixture.sim.advance(RestartPolicy::HEAD_START);
     fixture.assert_granted("u");
+}
+
+#[test]
+fn every_restart_holds_back_acquires_but_nothing_else() {
+    for crash in [MemoryNode::crash, MemoryNode::crash_with_data_loss] {
+        let MemoryNodeTest {
+            sim,
+            node,
+            resource,
+        } = fixture();
+        let token = token("t");
+        crash(&node);
+        node.restart();
+        assert!(node.connect().is_none());
+        assert_ready(node.inspect(&resource)).unwrap();
+        assert_ready(node.extend(&resource, &token, ttl(100))).unwrap();
+        let mut acquire = pin!(node.acquire(&resource, &token, ttl(5_000)));
+        assert!(acquire.as_mut().now_or_never().is_none());
+        sim.advance(RestartPolicy::HEAD_START.saturating_sub(MS));
+        assert!(acquire.as_mut().now_or_never().is_none());
+        assert!(node.keys().is_empty(), "the acquire was sent too early");
+        sim.advance(MS);
+        assert_eq!(assert_ready(acquire).unwrap(), Vote::granted());
+    }
 }
 
 #[test]

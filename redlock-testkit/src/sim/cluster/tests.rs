@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use redlock_core::{Delivery, FailureKind, LockNode, NodeError, Resource, Token, Ttl, Vote};
+use redlock_core::{
+    Delivery, FailureKind, LockNode, NodeError, Resource, RestartPolicy, Token, Ttl, Vote,
+};
 
 use super::*;
 use crate::NodeExt;
@@ -184,6 +186,7 @@ fn crashed_node_refuses_or_closes_connections() {
     }
     assert_eq!(found, [true, true]);
     fixture.cluster.heal();
+    fixture.sim.advance(RestartPolicy::HEAD_START);
     fixture.acquire("a").unwrap().unwrap();
 }
 
