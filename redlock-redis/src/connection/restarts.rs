@@ -4,7 +4,7 @@
 
 use std::{mem, sync::Mutex, time::Duration};
 
-use redlock_core::{NodeInfo, Resource, RestartPolicy, ServerId, Ttl, locked};
+use redlock_core::{Resource, RestartPolicy, ServerId, Ttl, locked};
 use tokio::{
     sync::{Notify, futures::Notified, watch},
     time::Instant,
@@ -216,20 +216,20 @@ impl Restarts {
         self.master(&mut locked(&self.state), key)?.pause()
     }
 
-    /// Adds the number of restarts to `info`, and any pause along with its `reason`.
-    pub(crate) fn describe(&self, info: NodeInfo, reason: &'static str) -> NodeInfo {
-        let mut state = locked(&self.state);
-        let info = info.with_restart_count(state.restart_count);
-        if state
-            .masters
-            .iter_mut()
-            .all(|master| master.pause().is_none())
-        {
-            return info;
-        }
-        let first_end = state.masters.iter_mut().map(Master::pause).min().flatten();
-        let delay = first_end.map_or(Duration::ZERO, |until| until - Instant::now());
-        info.with_pause(reason).with_grant_delay(delay)
+    pub(crate) fn is_any_paused(&self) -> bool {
+        let masters = &mut locked(&self.state).masters;
+        masters.iter_mut().any(|master| master.pause().is_some())
+    }
+
+    /// Returns how long it is until at least one master may grant locks.
+    pub(crate) fn grant_delay(&self) -> Duration {
+        let masters = &mut locked(&self.state).masters;
+        let first_end = masters.iter_mut().map(Master::pause).min().flatten();
+        first_end.map_or(Duration::ZERO, |until| until - Instant::now())
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        locked(&self.state).restart_count
     }
 
     fn claim(&self, key: &Resource, interval: Duration) -> bool {

@@ -79,8 +79,8 @@ impl<C: Connection> Node<C> {
 
     /// Sends `request`. An acquire first waits out any pause, so that a process that exits in the
     /// meantime leaves no key behind, and then shares its round trip with any heartbeat that is due.
-    async fn send(&self, request: &Request) -> Result<Reply, NodeError> {
-        let send = |exchange| async move {
+    fn send<'a>(&'a self, request: &'a Request) -> impl Future<Output = Result<Reply, NodeError>> {
+        let send = move |exchange| async move {
             if let Operation::Acquire { .. } = request.operation {
                 let key = request.resource();
                 if let Some(until) = self.restarts.paused_until(key) {
@@ -92,7 +92,7 @@ impl<C: Connection> Node<C> {
             }
             Exchange::execute(&exchange, request).await
         };
-        self.execute(request.operation, send).await
+        self.execute(request.operation, send)
     }
 
     /// Returns `false` if `reply` grants an acquire that still has to be confirmed. That is decided

@@ -25,7 +25,7 @@ impl MemoryNode {
         }
     }
 
-    fn paused_until(&self) -> Option<Moment> {
+    pub(super) fn paused_until(&self) -> Option<Moment> {
         let until = self.state().paused_until?;
         (self.now() < until).then_some(until)
     }

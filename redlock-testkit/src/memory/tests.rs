@@ -104,7 +104,10 @@ fn every_restart_holds_back_acquires_but_nothing_else() {
         let token = token("t");
         crash(&node);
         node.restart();
-        assert!(node.connect().is_none());
+        assert_eq!(
+            node.connect().unwrap().now_or_never().map(|it| it.is_ok()),
+            Some(true)
+        );
         assert_ready(node.inspect(&resource)).unwrap();
         assert_ready(node.extend(&resource, &token, ttl(100))).unwrap();
         let mut acquire = pin!(node.acquire(&resource, &token, ttl(5_000)));

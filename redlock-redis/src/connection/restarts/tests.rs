@@ -66,7 +66,7 @@ async fn only_another_process_causes_a_pause_and_a_check() {
     assert!(!detected.has_changed().unwrap());
     advance(600 * MS).await;
     assert_eq!(restarts.paused_until(&key(0)), None);
-    assert_eq!(locked(&restarts.state).restart_count, 1);
+    assert_eq!(restarts.count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -91,7 +91,7 @@ async fn anonymous_server_is_checked_after_every_reconnect_but_only_paused_after
 
     assert_eq!(meet(&restarts, Identity::Anonymous), None);
     assert_eq!(*detected.borrow_and_update(), Some(Instant::now()));
-    assert_eq!(locked(&restarts.state).restart_count, 0);
+    assert_eq!(restarts.count(), 0);
 
     restarts.on_connect_failure();
     assert_eq!(meet(&restarts, Identity::Anonymous), Some(1000 * MS));
