@@ -36,6 +36,7 @@ fn lookalike_key_prefix_is_rejected() {
         "a\u{85}b",
         "a\0",
         "app: # live",
+        "app: #live",
     ] {
         assert!(matches!(build(prefix), Err(Error::Config(_))), "{prefix:?}");
     }

@@ -112,6 +112,9 @@ fn trailing_comment_in_a_variable_is_rejected() {
         let error = run_with(url, &[(variable, value)], &["lock", "a", "10m"], 2).stderr;
         assert_contains(&error, &format!("{variable} contains a comment"));
     }
+    let prefix = [("REDLOCK_KEY_PREFIX", "app: #production")];
+    let error = run_with(url, &prefix, &["lock", "a", "10m"], 2).stderr;
+    assert_contains(&error, "REDLOCK_KEY_PREFIX contains a comment");
     let nodes = &format!("{url} #production");
     let error = run(nodes, &["lock", "a", "10m"], 2).stderr;
     assert_contains(&error, "remove the comment");

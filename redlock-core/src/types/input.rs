@@ -53,10 +53,10 @@ pub fn check_name(subject: impl fmt::Display, name: &str) -> Result<(), ConfigEr
 ///
 /// # Errors
 ///
-/// Fails if `text` contains a `#` with a space on both sides, so `team #1:` is allowed. The message
-/// begins with `subject`, and doesn't quote `text`.
+/// Fails if `text` contains ` # ` or `: #`, so `shop: #prod` is rejected but `team #1:` is allowed.
+/// The message begins with `subject`, and doesn't quote `text`.
 pub fn check_no_comment(subject: impl fmt::Display, text: &str) -> Result<(), ConfigError> {
-    if text.contains(" # ") {
+    if text.contains(" # ") || text.contains(": #") {
         return Err(ConfigError::new(format!(
             "{subject} contains a comment: move the comment to a line of its own"
         )));
