@@ -10,7 +10,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::handshake::{Identity, ServerInfo};
+use super::server_info::{Identity, ServerInfo};
 use crate::adapter::cluster::{Slots, hash_slot};
 
 /// What a node and its backup know about the restarts of their server, or of a cluster's masters.
