@@ -42,8 +42,8 @@ struct Master {
     paused_until: Option<Instant>,
     /// Grants that arrive by this time are known to come from the process `id`.
     vouched_until: Option<Instant>,
-    /// When the last heartbeat was sent, and whether it is still in flight.
-    asked_at: Instant,
+    /// When the last heartbeat was sent, and whether it has yet to be answered.
+    asked_at: Option<Instant>,
     is_asking: bool,
     /// The key that was locked last, and when the last lock expires. The user may access that key,
     /// and older ones are more likely to have moved to another master.
@@ -67,11 +67,12 @@ impl Restarts {
         let mut state = locked(&self.state);
         let mut known = mem::take(&mut state.masters);
         let had_outage = mem::take(&mut state.had_outage);
+        let locks: Vec<_> = known.iter_mut().filter_map(|it| it.locks.take()).collect();
         let mut needs_check = false;
         let mut has_restarted = false;
         state.is_anonymous = server.is_anonymous();
         for (slots, identity) in &server.masters {
-            // Resharding changes a master's slots, but it must still be watched for its locks.
+            // Resharding changes a master's slots, and a restart changes its ID.
             let is_same = |master: &Master| {
                 master.slots == *slots || identity.id().is_some_and(|id| master.id == Some(id))
             };
@@ -80,7 +81,7 @@ impl Restarts {
                 .position(is_same)
                 .map(|at| known.swap_remove(at));
             let was_known = previous.is_some();
-            let mut master = previous.unwrap_or_else(|| Master::new(slots.clone(), now));
+            let mut master = previous.unwrap_or_else(|| Master::new(slots.clone()));
             master.slots.clone_from(slots);
             let (may_have_changed, pause) = match *identity {
                 Identity::Known { id, .. } if master.id == Some(id) => (false, Duration::ZERO),
@@ -102,9 +103,15 @@ impl Restarts {
             if let Some(id) = identity.id() {
                 master.id = Some(id);
                 master.vouched_until = Some(now + MAX_ANSWER_AGE);
-                master.asked_at = now;
+                master.is_asking = false;
             }
             state.masters.push(master);
+        }
+        // A key's slot may have moved to another master.
+        for (key, expiry) in locks {
+            if let Some(master) = self.master(&mut state, &key) {
+                master.watch(key, expiry);
+            }
         }
         state.restart_count += u64::from(has_restarted);
         // Wakers can run arbitrary code, so unlock the mutex first.
@@ -128,9 +135,7 @@ impl Restarts {
             return true;
         };
         let now = Instant::now();
-        let last_expiry = master.locks.as_ref().map_or(now, |(_, expiry)| *expiry);
-        let expiry = now.checked_add(ttl.get()).unwrap_or(now);
-        master.locks = Some((key.clone(), expiry.max(last_expiry)));
+        master.watch(key.clone(), now.checked_add(ttl.get()).unwrap_or(now));
         (is_anonymous || master.vouched_until >= Some(now)) && master.pause().is_none()
     }
 
@@ -148,12 +153,15 @@ impl Restarts {
 
     /// Returns `true` if the caller has to send the master of `key` its regular heartbeat.
     pub(crate) fn claim_beat(&self, key: &Resource) -> bool {
-        self.claim(key, INTERVAL)
+        self.claim(key, Master::claim_beat)
     }
 
-    /// Like [`claim_beat`](Self::claim_beat), but only waits for a heartbeat that is in flight.
+    /// Like [`claim_beat`](Self::claim_beat), but also succeeds if the last one has been answered.
     pub(crate) fn claim_early_beat(&self, key: &Resource) -> bool {
-        self.claim(key, Duration::ZERO)
+        self.claim(key, |master| {
+            master.asked_at.take_if(|_| !master.is_asking);
+            master.claim_beat()
+        })
     }
 
     /// Returns a key of each master that may have this node's locks, and whose heartbeat is due.
@@ -161,7 +169,7 @@ impl Restarts {
         let now = Instant::now();
         let claim = |master: &mut Master| {
             let (key, _) = master.locks.clone().filter(|(_, expiry)| *expiry > now)?;
-            master.claim_beat(INTERVAL).then_some(key)
+            master.claim_beat().then_some(key)
         };
         locked(&self.state)
             .masters
@@ -176,6 +184,8 @@ impl Restarts {
         self.update(key, |master| {
             is_expected = id.is_none() || id == master.id;
             master.vouched_until = is_expected.then(|| Instant::now() + MAX_ANSWER_AGE);
+            // After an unexpected answer, the handshake has the last word.
+            master.is_asking = !is_expected;
         });
         self.answered.notify_waiters();
         is_expected
@@ -184,12 +194,11 @@ impl Restarts {
     /// Records that a heartbeat was rejected. A proxy does that while its server is down, so this
     /// only lets through earlier grants, whose server was up but evidently can't be identified.
     pub(crate) fn on_declined(&self, key: &Resource, asked_at: Instant) {
-        self.update(key, |master| master.vouched_until = Some(asked_at));
+        self.update(key, |master| {
+            master.vouched_until = Some(asked_at);
+            master.is_asking = false;
+        });
         self.answered.notify_waiters();
-    }
-
-    pub(crate) fn on_beat_end(&self, key: &Resource) {
-        self.update(key, |master| master.is_asking = false);
     }
 
     pub(crate) fn is_anonymous(&self) -> bool {
@@ -232,9 +241,8 @@ impl Restarts {
         locked(&self.state).restart_count
     }
 
-    fn claim(&self, key: &Resource, interval: Duration) -> bool {
+    fn claim(&self, key: &Resource, claim: impl FnOnce(&mut Master) -> bool) -> bool {
         let mut state = locked(&self.state);
-        let claim = |master: &mut Master| master.claim_beat(interval);
         !state.is_anonymous && self.master(&mut state, key).is_some_and(claim)
     }
 
@@ -257,13 +265,13 @@ impl Restarts {
 }
 
 impl Master {
-    const fn new(slots: Slots, now: Instant) -> Self {
+    const fn new(slots: Slots) -> Self {
         Self {
             slots,
             id: None,
             paused_until: None,
             vouched_until: None,
-            asked_at: now,
+            asked_at: None,
             is_asking: false,
             locks: None,
         }
@@ -275,18 +283,17 @@ impl Master {
         self.paused_until
     }
 
-    /// A heartbeat in flight only delays the next one for so long, because its runtime may be
-    /// blocked.
-    fn claim_beat(&mut self, interval: Duration) -> bool {
+    fn watch(&mut self, key: Resource, expiry: Instant) {
+        let last_expiry = self.locks.as_ref().map_or(expiry, |(_, last)| *last);
+        self.locks = Some((key, expiry.max(last_expiry)));
+    }
+
+    /// Doesn't wait for an earlier heartbeat, which may be slow or stuck on a blocked runtime.
+    fn claim_beat(&mut self) -> bool {
         let now = Instant::now();
-        let is_due = now - self.asked_at
-            >= if self.is_asking {
-                MAX_INTERVAL
-            } else {
-                interval
-            };
+        let is_due = self.asked_at.is_none_or(|at| now - at >= INTERVAL);
         if is_due {
-            self.asked_at = now;
+            self.asked_at = Some(now);
             self.is_asking = true;
         }
         is_due
@@ -301,9 +308,6 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// How long an answer covers new grants, so only a quicker change of server can skip the pause. The
 /// margin over [`INTERVAL`] keeps a busy client from waiting for a heartbeat that is slightly late.
 const MAX_ANSWER_AGE: Duration = Duration::from_millis(250);
-
-/// The longest time between heartbeats that leaves a holder half of its head start.
-const MAX_INTERVAL: Duration = Duration::from_millis(500);
 
 #[cfg(test)]
 mod tests;

@@ -174,30 +174,30 @@ impl<C: Connection> Node<C> {
     /// answer and may stop polling at any time.
     async fn beat(self, key: Resource) {
         let asked_at = Instant::now();
-        if let Ok(session) = self.live_session().await
-            && !self.restarts.is_anonymous()
-        {
-            let exchange = self.exchange(session);
-            // Outside a cluster, ask as the handshake does: a sharding proxy routes scripts by key.
-            let reply = if exchange.is_cluster() {
-                exchange
-                    .run(&Command::script(Script::Identify, [key.as_str()]))
-                    .await
-            } else {
-                exchange.send(&Command::new("INFO").arg("server")).await
-            };
-            match reply {
-                Ok(info) => {
-                    let id = info.into_text().and_then(|info| server_id(&info));
-                    if !self.restarts.on_answer(&key, id) {
-                        exchange.session.repeat_handshake(&self.config).await;
-                    }
-                }
-                Err(error) if is_declined(&error) => self.restarts.on_declined(&key, asked_at),
-                Err(_) => {}
-            }
+        let Ok(session) = self.live_session().await else {
+            return;
+        };
+        if self.restarts.is_anonymous() {
+            return;
         }
-        self.restarts.on_beat_end(&key);
+        let exchange = self.exchange(session);
+        // Outside a cluster, ask as the handshake does, since a sharding proxy routes scripts by key.
+        let reply = if exchange.is_cluster() {
+            let script = Command::script(Script::Identify, [key.as_str()]);
+            exchange.run(&script).await
+        } else {
+            exchange.send(&Command::new("INFO").arg("server")).await
+        };
+        match reply {
+            Ok(info) => {
+                let id = info.into_text().and_then(|info| server_id(&info));
+                if !self.restarts.on_answer(&key, id) {
+                    exchange.session.repeat_handshake(&self.config).await;
+                }
+            }
+            Err(error) if is_declined(&error) => self.restarts.on_declined(&key, asked_at),
+            Err(_) => {}
+        }
     }
 
     /// Returns the session, and reconnects if it has closed. This doesn't count as using an open

@@ -179,6 +179,23 @@ async fn other_shards_grant_locks_while_the_one_that_answers_info_is_down() {
     }
 }
 
+#[tokio::test]
+#[ignore = "slow"]
+async fn periodic_handshake_keeps_the_eviction_policy_if_info_fails() {
+    let server = Server::start().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    let redlock = client(with_head_start(Adapter::REDIS_RS.open(&fake.url())));
+    redlock.check().await.unwrap();
+    fake.set_reply("INFO", FakeReply::Bytes(b"-upstream failure\r\n"));
+    let before = server.calls("script|load").unwrap();
+    let mut rounds_after_handshake = 0;
+    while rounds_after_handshake < 3 {
+        redlock.lock("r").await.unwrap().release().await;
+        rounds_after_handshake += u32::from(server.calls("script|load").unwrap() > before);
+        sleep(STALE).await;
+    }
+}
+
 each_adapter!(node_sends_a_few_heartbeats_per_second_and_only_while_it_has_locks);
 async fn node_sends_a_few_heartbeats_per_second_and_only_while_it_has_locks(adapter: Adapter) {
     let server = Server::start().unwrap();

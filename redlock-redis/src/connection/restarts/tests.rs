@@ -130,18 +130,31 @@ async fn declined_heartbeat_only_covers_earlier_grants() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_share_a_heartbeat_unless_it_is_stuck() {
+async fn callers_share_a_heartbeat_for_its_interval() {
     let restarts = Restarts::new(false);
     meet(&restarts, process(1, OLD));
-    assert!(!restarts.claim_beat(&key(0)));
-    advance(200 * MS).await;
+    // On a distant server, the handshake's answer would be stale by the time of the first grant.
     assert!(restarts.claim_beat(&key(0)));
-    advance(499 * MS).await;
+    advance(199 * MS).await;
     assert!(!restarts.claim_beat(&key(0)) && !restarts.claim_early_beat(&key(0)));
     advance(MS).await;
     assert!(restarts.claim_beat(&key(0)));
-    restarts.on_beat_end(&key(0));
+    restarts.on_declined(&key(0), Instant::now());
     assert!(!restarts.claim_beat(&key(0)) && restarts.claim_early_beat(&key(0)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn watched_key_follows_its_slot_to_another_master() {
+    let restarts = Restarts::new(true);
+    meet_cluster(&restarts, [process(1, OLD), process(2, OLD)]);
+    restarts.on_grant(&key(9), ttl(2000));
+    let slots = [0..=8, 9..=19].map(|range| Slots::from_iter([range]));
+    restarts.on_handshake(&server(
+        slots.into_iter().zip([process(1, OLD), process(2, OLD)]),
+    ));
+    assert_eq!(restarts.claim_beats_for_locks(), [key(9)]);
+    assert!(restarts.claim_beat(&key(0)) && !restarts.claim_beat(&key(12)));
+    assert!(!restarts.is_any_paused());
 }
 
 #[tokio::test(start_paused = true)]
@@ -149,6 +162,7 @@ async fn cluster_masters_are_paused_and_watched_separately() {
     let restarts = Restarts::new(true);
     meet_cluster(&restarts, [process(1, OLD), process(2, OLD)]);
     restarts.on_grant(&key(12), ttl(2000));
+    assert_eq!(restarts.claim_beats_for_locks(), [key(12)]);
     assert!(restarts.claim_beats_for_locks().is_empty());
     advance(200 * MS).await;
     assert_eq!(restarts.claim_beats_for_locks(), [key(12)]);
