@@ -7,7 +7,7 @@ use futures::{
     channel::oneshot,
     stream::{self, BoxStream},
 };
-use redlock_core::{Moment, Operation, Request, RestartPolicy};
+use redlock_core::{Moment, NodeError, Operation, Reply, Request, RestartPolicy, Vote};
 
 use super::MemoryNode;
 
@@ -23,6 +23,17 @@ impl MemoryNode {
         {
             self.0.runtime.sleep_until(until).await;
         }
+    }
+
+    /// Executes a request that is already on its way. If the node has restarted in the meantime, it
+    /// holds back the grant instead, so that a release can't overtake the acquire.
+    pub(crate) async fn call_now(&self, request: &Request) -> Result<Reply, NodeError> {
+        let owned = request.clone();
+        let reply = self.send(move |state, now| state.call(&owned, now)).await?;
+        if let Vote::Granted { .. } = reply.vote {
+            self.wait_out_pause(request).await;
+        }
+        Ok(reply)
     }
 
     pub(super) fn paused_until(&self) -> Option<Moment> {

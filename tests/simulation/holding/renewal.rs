@@ -12,7 +12,7 @@ use std::{
 };
 
 use futures::future::select;
-use redlock_core::{Error, Guard, LossSignal, Redlock, Renewal, Term};
+use redlock_core::{Error, Guard, LossSignal, Redlock, Renewal, RestartPolicy, Term};
 use redlock_testkit::{Network, SimClient, SimCluster, SimRandom, SimRuntime};
 
 use crate::harness::{Checks, Kind, Recorder, Scenario, Violation, index, seed_count};
@@ -227,6 +227,8 @@ fn run_process(
     cluster.network(conditions.network());
     if variant == Variant::BareMajority {
         for node in &cluster.nodes()[nodes / 2 + 1..] {
+            // A paused node can't take a key back, and some of these TTLs are shorter than the pause.
+            node.restart_policy(RestartPolicy::Trust);
             node.crash_with_data_loss();
             node.restart();
         }

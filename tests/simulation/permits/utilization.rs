@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_core::{Moment, Redlock};
+use redlock_core::{Moment, Redlock, RestartPolicy};
 use redlock_testkit::{Network, SimCluster, SimRandom, SimRuntime};
 
 use crate::harness::ShutDownOnDrop;
@@ -26,6 +26,8 @@ fn utilization_stays_high_while_nodes_hang_and_crash() {
             let node = |offset: usize| cluster.nodes()[(round as usize + offset) % 5].clone();
             let hanging = node(0);
             let crashed = node(2);
+            // The nodes keep their data, and restart so often that most would always be paused.
+            crashed.restart_policy(RestartPolicy::Trust);
             sim.at(start, move || {
                 hanging.hang();
                 crashed.crash();

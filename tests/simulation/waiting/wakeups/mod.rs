@@ -16,7 +16,7 @@ use futures::{
     channel::oneshot,
     future::{Either, join_all, select},
 };
-use redlock_core::{Redlock, Resource};
+use redlock_core::{Redlock, Resource, RestartPolicy};
 use redlock_testkit::{SimCluster, SimLink, SimRandom, SimRuntime};
 use redlocks_tests::FLUSH_TIMEOUT;
 
@@ -188,6 +188,8 @@ impl WaitRun {
             }
             match random.below(4) {
                 0 => {
+                    // The node keeps its data, and a pause would look like a missed wakeup.
+                    node.restart_policy(RestartPolicy::Trust);
                     let crashed = node.clone();
                     at(start, Box::new(move || node.crash()));
                     self.sim.at(end, move || crashed.restart());
