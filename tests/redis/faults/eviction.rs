@@ -165,7 +165,7 @@ async fn unresponsive_master_does_not_make_the_policy_unknown(adapter: Adapter) 
             .cmd::<()>(&["CONFIG", "SET", name, value])
             .unwrap()
     };
-    // Start from a refusal, so that a grant proves that the node has checked the masters again.
+    // Start from a refusal, which makes the node check the masters again.
     set("maxmemory", "100mb");
     set("maxmemory-policy", "allkeys-lru");
     // A check waits for part of this timeout before it skips a master.
@@ -180,6 +180,17 @@ async fn unresponsive_master_does_not_make_the_policy_unknown(adapter: Adapter) 
 
     cluster[2].suspend();
     set("maxmemory-policy", "noeviction");
+    let script_loads = || cluster[0].calls("script|load").unwrap();
+    let before = script_loads();
+    // The last known risk stands, since it could have been that master's.
+    assert_eventually(TEST_TIMEOUT, async || {
+        let error = node.check().await.unwrap_err().to_string();
+        assert!(error.contains("the server may evict"), "{error}");
+        script_loads() > before
+    })
+    .await;
+
+    cluster[2].resume();
     assert_eventually(TEST_TIMEOUT, || grants_lock_on(&node, &name)).await;
     assert!(!reports_eviction(&node));
 }
