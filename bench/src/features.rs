@@ -1,7 +1,16 @@
-//! Times each feature on each backend, so that any that needs too many round trips stands out.
+//! Times each feature on each backend and through each interface, so that any that needs too many
+//! round trips stands out.
 
-use std::time::{Duration, Instant};
+mod asynchronous;
+mod blocking;
+mod cli;
 
+use std::{
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use redlocks::{Guard, Redlock, redis_rs::RedisCache};
 use redlocks_tests::server::Server;
@@ -16,6 +25,21 @@ use crate::{
 };
 
 pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(2);
+
+/// Selects what to measure.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// A release build of `redlock`, which adds a column for the CLI.
+    #[arg(long, value_name = "PROGRAM")]
+    cli: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy)]
+enum Interface<'a> {
+    Async,
+    Blocking,
+    Cli(&'a Path),
+}
 
 /// A feature, with its size as a number of names, permits or bytes.
 #[derive(Clone, Copy, Debug)]
@@ -77,37 +101,46 @@ const ROWS: &[(Feature, &str, &[usize], u32)] = &[
     (Feature::List, "`list` of 10 / 1,000 locks", &[10, 1000], 1),
 ];
 
-pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
+pub(crate) fn measure(options: &Options, settings: &Settings) -> Result<Report, Failure> {
     let cache = Server::start()?;
     let introduction = format!(
         "{}\n\nThe measured round trip is {} µs.",
         machine::describe(&cache)?,
         number(machine::round_trips(&cache)?.median())
     );
-    let backends = [
-        Backend::redis(1)?,
-        Backend::postgres("")?,
-        Backend::mysql()?,
+    // Each column has its own server, because `list` leaves a million keys behind.
+    let mut columns = vec![
+        ("Redis", Backend::redis(1)?, Interface::Async),
+        ("PostgreSQL", Backend::postgres("")?, Interface::Async),
+        ("MySQL", Backend::mysql()?, Interface::Async),
+        ("Redis, blocking", Backend::redis(1)?, Interface::Blocking),
     ];
-    let columns = ["Feature", "Floor", "Redis", "PostgreSQL", "MySQL"];
-    let mut table = Table::new("Median time in ms, including the release", &columns);
-    let length = Duration::from_millis(if settings.quick { 1 } else { 500 });
+    if let Some(program) = &options.cli {
+        columns.push(("Redis, CLI", Backend::redis(1)?, Interface::Cli(program)));
+    }
+    let mut titles = vec!["Feature", "Floor"];
+    titles.extend(columns.iter().map(|&(title, ..)| title));
+    let mut table = Table::new("Median time in ms, including the release", &titles);
     for &(feature, title, sizes, round_trips) in ROWS {
         let floor = (ROUND_TRIP * round_trips).as_millis();
         let mut row = vec![title.to_owned(), floor.to_string()];
-        for backend in &backends {
+        for (_, backend, interface) in &columns {
             let mut times = Vec::new();
             for &size in sizes {
                 let case = Case {
                     feature,
                     size,
+                    backend,
                     redlock: redlocks::open(backend.urls())?,
                     cache: RedisCache::open(cache.url())?,
                 };
-                let time = runtime(settings.threads)?.block_on(case.median(backend, length))?;
-                times.push(number(time));
+                times.extend(case.measure(*interface, settings)?.map(number));
             }
-            row.push(times.join(" / "));
+            row.push(if times.is_empty() {
+                "–".to_owned()
+            } else {
+                times.join(" / ")
+            });
         }
         table.row(row);
     }
@@ -116,38 +149,64 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     Ok(report)
 }
 
-struct Case {
+/// Repeats `run` with increasing round numbers, and returns its median time in milliseconds.
+fn median(settings: &Settings, run: impl Fn(usize) -> Result<(), Failure>) -> Result<f64, Failure> {
+    // The first round connects, and loads scripts or prepares statements.
+    run(0)?;
+    let end = Instant::now() + Duration::from_millis(if settings.quick { 1 } else { 500 });
+    let mut times = Vec::new();
+    while times.len() < MIN_ROUNDS || Instant::now() < end {
+        let start = Instant::now();
+        run(times.len() + 1)?;
+        times.push(start.elapsed().as_secs_f64() * 1000.0);
+    }
+    Ok(times.into_iter().collect::<Series>().median())
+}
+
+struct Case<'a> {
     feature: Feature,
     size: usize,
+    backend: &'a Backend,
     redlock: Redlock,
     cache: RedisCache,
 }
 
-impl Case {
-    /// Repeats the case for at least `length`, and returns its median time in milliseconds.
-    async fn median(&self, backend: &Backend, length: Duration) -> Result<f64, Failure> {
-        let held = self.prepare(backend).await?;
-        // The first round connects, and loads scripts or prepares statements.
-        self.run(0).await?;
-        let end = Instant::now() + length;
-        let mut times = Vec::new();
-        while times.len() < MIN_ROUNDS || Instant::now() < end {
-            let start = Instant::now();
-            self.run(times.len() + 1).await?;
-            times.push(start.elapsed().as_secs_f64() * 1000.0);
-        }
-        drop(held);
-        self.redlock.flush(HOUR).await;
-        Ok(times.into_iter().collect::<Series>().median())
+impl Case<'_> {
+    /// Returns the median time in milliseconds, or `None` if the interface lacks the feature.
+    fn measure(
+        &self,
+        interface: Interface<'_>,
+        settings: &Settings,
+    ) -> Result<Option<f64>, Failure> {
+        let runtime = runtime(settings.threads)?;
+        let held = runtime.block_on(self.prepare())?;
+        let time = match interface {
+            Interface::Async => Some(median(settings, |round| {
+                runtime.block_on(asynchronous::run(self, round))
+            })?),
+            Interface::Blocking => {
+                let redlock = redlocks::blocking::open(self.backend.urls())?;
+                let run = |round| blocking::run(self, &redlock, round);
+                Some(median(settings, run)?)
+            }
+            Interface::Cli(program) => cli::subcommand(self.feature)
+                .map(|words| median(settings, |round| cli::run(self, program, words, round)))
+                .transpose()?,
+        };
+        runtime.block_on(async {
+            drop(held);
+            self.redlock.flush(HOUR).await
+        });
+        Ok(time)
     }
 
     /// Takes the locks that are to be listed. Redis is usually shared with other data, so it also
     /// gets a thousand unrelated keys per lock.
-    async fn prepare(&self, backend: &Backend) -> Result<Vec<Guard>, Failure> {
+    async fn prepare(&self) -> Result<Vec<Guard>, Failure> {
         let Feature::List = self.feature else {
             return Ok(Vec::new());
         };
-        if let Backend::Redis(servers) = backend {
+        if let Backend::Redis(servers) = self.backend {
             let fill = "for key = 1, 1000 do redis.call('SET', ARGV[1] .. ':' .. key, 'x') end";
             for batch in 0..self.size {
                 servers[0].cmd::<()>(&["EVAL", fill, "0", &format!("other:{batch}")])?;
@@ -159,45 +218,10 @@ impl Case {
         Ok(stream::iter(locks).buffered(4).try_collect().await?)
     }
 
-    async fn run(&self, round: usize) -> Result<(), Failure> {
-        let Self { redlock, size, .. } = self;
-        let name = self.name();
-        match self.feature {
-            Feature::Lock => drop(redlock.lock(name).await?),
-            Feature::FencedLock => drop(redlock.lock(name).fenced().await?),
-            Feature::ReentrantLock => drop(redlock.lock(name).reentrant().acquire().await?),
-            Feature::LockAll => drop(redlock.lock_all(self.names()).await?),
-            Feature::Permit => drop(redlock.semaphore(name, *size).acquire().await?),
-            Feature::ManyPermits => drop(redlock.semaphore(name, 64).acquire_many(*size).await?),
-            Feature::ReadLock => drop(redlock.rw_lock(name).read().await?),
-            Feature::WriteLock => drop(redlock.rw_lock(name).write().await?),
-            Feature::Election => {
-                let leadership = redlock.leader(name).spawn();
-                leadership.elected().await?;
-                leadership.resign().await;
-            }
-            Feature::Job => {
-                let job = redlock.once(name, round, Duration::from_secs(1));
-                let ran = job.run(async |_| Ok::<_, redlocks::Error>(())).await?;
-                ran.ok_or("the job was skipped")?;
-            }
-            Feature::CacheHit => self.get(name).await?,
-            Feature::CacheMiss => self.get(format!("{name}{round}")).await?,
-            Feature::List => {
-                let locks: Vec<_> = redlock.list(name)?.try_collect().await?;
-                if locks.len() < *size {
-                    return Err("the listing is incomplete".into());
-                }
-            }
+    fn check_listing(&self, locks: usize) -> Result<(), Failure> {
+        if locks < self.size {
+            return Err("the listing is incomplete".into());
         }
-        let is_released = redlock.flush(HOUR).await;
-        is_released.then_some(()).ok_or("a release failed".into())
-    }
-
-    async fn get(&self, key: String) -> Result<(), Failure> {
-        let value = self.redlock.get_or_compute(&self.cache, key, HOUR);
-        let compute = async || Ok::<_, redlocks::Error>(vec![0_u8; self.size]);
-        value.run(compute).await?;
         Ok(())
     }
 

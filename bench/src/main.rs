@@ -89,9 +89,10 @@ enum Benchmark {
     Semaphore(semaphore::Options),
     /// Measures how quickly throughput recovers after the servers have been suspended for 2 s.
     Stall(stall::Options),
-    /// Times each feature on each backend, over a simulated network with a 2 ms round trip.
+    /// Times each feature on each backend and through each interface, over a simulated network with
+    /// a 2 ms round trip.
     #[cfg(target_os = "linux")]
-    Features,
+    Features(features::Options),
     /// Runs a lock client on behalf of a parent benchmark process.
     #[command(hide = true)]
     Worker { kind: ClientKind, urls: Vec<String> },
@@ -124,7 +125,7 @@ fn run(
         Benchmark::Uncontended { network: true, .. } => {
             network::delay_packets(network::ROUND_TRIP)?
         }
-        Benchmark::Features => network::delay_packets(features::ROUND_TRIP)?,
+        Benchmark::Features(_) => network::delay_packets(features::ROUND_TRIP)?,
         _ => {}
     }
     let _awake = settings.awake.then(Awake::start).transpose()?;
@@ -142,7 +143,7 @@ fn run(
         Benchmark::Semaphore(options) => semaphore::measure(&options, &settings),
         Benchmark::Stall(options) => stall::measure(&options, &settings),
         #[cfg(target_os = "linux")]
-        Benchmark::Features => features::measure(&settings),
+        Benchmark::Features(options) => features::measure(&options, &settings),
         Benchmark::Worker { kind, urls } => return worker::serve(kind, &urls, settings.threads),
         Benchmark::Spin => return awake::spin(),
     };
