@@ -1,5 +1,6 @@
 //! Temporary servers for the benchmarks that run on multiple backends.
 
+use redlocks::Redlock;
 use redlocks_tests::{
     mysql::MySql,
     postgres::{Postgres, PostgresOptions},
@@ -7,6 +8,15 @@ use redlocks_tests::{
 };
 
 use crate::{Failure, mysql};
+
+/// Returns a client that is ready for load: it has connected to every server, and has waited for
+/// the pause that follows a Redis server's start.
+pub(crate) async fn connect(urls: &[String]) -> Result<Redlock, Failure> {
+    let redlock = redlocks::open(urls)?;
+    redlock.check().await?;
+    redlock.lock("warm-up").await?.release().await;
+    Ok(redlock)
+}
 
 /// A backend's servers, which shut down when dropped.
 pub(crate) enum Backend {

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::CLIENTS;
 use crate::{
-    Failure, Settings,
+    Failure, Settings, backend,
     report::{Table, number},
     series::Series,
     worker::runtime,
@@ -47,10 +47,11 @@ pub(super) fn measure(settings: &Settings) -> Result<Table, Failure> {
 
 /// Returns the latency, in milliseconds, of every acquisition that completes within `length`.
 async fn waits(urls: &[String], length: Duration) -> Result<Vec<f64>, Failure> {
+    let clients = try_join_all((0..CLIENTS).map(|_| backend::connect(urls))).await?;
     let end = Instant::now() + length;
     let mut tasks = Vec::new();
-    for _ in 0..CLIENTS {
-        let semaphore = redlocks::open(urls)?.semaphore("busy", PERMITS);
+    for client in clients {
+        let semaphore = client.semaphore("busy", PERMITS);
         tasks.extend((0..TASKS).map(|_| tokio::spawn(work(semaphore.clone(), end))));
     }
     let results = try_join_all(tasks).await?;

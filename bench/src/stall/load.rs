@@ -21,7 +21,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{Failure, backend::Backend, series::Series, worker::runtime};
+use crate::{
+    Failure,
+    backend::{self, Backend},
+    series::Series,
+    worker::runtime,
+};
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum Workload {
@@ -158,8 +163,7 @@ impl Service {
     async fn connect(urls: &[String], load: Load) -> Result<Self, Failure> {
         let mut clients = Vec::new();
         for _ in 0..load.clients {
-            let redlock = redlocks::open(urls)?;
-            redlock.check().await?;
+            let redlock = backend::connect(urls).await?;
             clients.push((redlock, Semaphore::new(load.calls_per_client())));
         }
         Ok(Self {
