@@ -37,6 +37,22 @@ async fn concurrent_refusals_share_a_few_reads() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn paused_node_does_not_make_every_permit_look_free() {
+    for restarted in 0..3 {
+        let full = Full::new(3).await;
+        full.nodes.memory(restarted).crash_with_data_loss();
+        full.nodes.memory(restarted).restart();
+        let healthy = full.nodes.memory((restarted + 1) % 3);
+        let before = healthy.calls().acquire;
+        let start = Instant::now();
+        assert_all_refused((0..100).map(|_| full.spawn_try())).await;
+        assert!(start.elapsed() < SECOND / 2, "{:?}", start.elapsed());
+        let attempts = healthy.calls().acquire - before;
+        assert!(attempts <= 100, "{attempts} attempts");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn refused_readers_share_a_few_reads() {
     let full = Full::new(3).await;
     let _writer = client(&full.nodes).rw_lock("s").write().await.unwrap();
