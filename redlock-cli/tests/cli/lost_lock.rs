@@ -42,6 +42,9 @@ fn assert_killed_before_expiry(count: usize) {
     let mut trials: Vec<Trial> = Vec::new();
     let cli = TestCli::start();
     trials.extend((0..count).map(|trial| Trial::start(&cli, trial)));
+    for trial in &trials {
+        cli.wait_for_every_key(&trial.name);
+    }
     let last = trials.last().unwrap();
     cli.wait_for_renewal(&last.name, last.ttl);
     cli.pause_writes();

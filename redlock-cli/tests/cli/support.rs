@@ -113,6 +113,14 @@ impl TestCli {
             .collect()
     }
 
+    /// Waits until a held lock is on every server. One that has just started can miss the grant,
+    /// and only gets the key with a later renewal.
+    pub(crate) fn wait_for_every_key(&self, name: &str) {
+        block_until("all servers have the key", || {
+            self.holders(name).iter().all(Option::is_some)
+        });
+    }
+
     /// Waits until a held lock has been renewed on every server.
     pub(crate) fn wait_for_renewal(&self, name: &str, ttl: Duration) {
         // Without renewal, the keys would have expired by this time. The margin covers the servers'

@@ -92,6 +92,7 @@ fn second_signal_leaves_the_lock_to_expire() {
     let Some(mut survivor) = Survivor::after_sigterm(&cli) else {
         return;
     };
+    cli.wait_for_every_key("a");
     survivor.running.signal(Signal::TERM);
     assert!(survivor.running.next_line().contains("was not released"));
     assert_eq!(survivor.running.wait().0, Some(76));
