@@ -93,6 +93,47 @@ fn node_restarts_empty_after_data_loss() {
     fixture.assert_granted("u");
 }
 
+/// Crashes a node the next time that the clock is read, as another thread could.
+#[derive(Debug, Default)]
+struct CrashingClock(Mutex<Option<MemoryNode>>);
+
+impl Runtime for CrashingClock {
+    fn now(&self) -> Moment {
+        let node = self.0.lock().unwrap().take();
+        if let Some(node) = node {
+            node.crash_with_data_loss();
+        }
+        Moment::ORIGIN
+    }
+
+    fn sleep_until(&self, _: Moment) -> BoxFuture<'static, ()> {
+        future::pending().boxed()
+    }
+
+    fn spawn(&self, _: BoxFuture<'static, ()>) -> Result<(), redlock_core::NoRuntime> {
+        unreachable!("a node spawns no tasks")
+    }
+}
+
+#[test]
+fn node_that_crashes_before_executing_a_request_stores_nothing() {
+    for is_hung in [false, true] {
+        let clock = Arc::new(CrashingClock::default());
+        let node = MemoryNode::new("a", Arc::<CrashingClock>::clone(&clock));
+        let (resource, token) = (Resource::new("r").unwrap(), token("t"));
+        let mut acquire = pin!(node.acquire(&resource, &token, ttl(100)));
+        if is_hung {
+            node.hang();
+            assert!(acquire.as_mut().now_or_never().is_none());
+        }
+        *clock.0.lock().unwrap() = Some(node.clone());
+        node.resume();
+        let error = assert_ready(acquire).unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Unreachable);
+        assert!(node.keys().is_empty());
+    }
+}
+
 #[test]
 fn every_restart_holds_back_acquires_but_nothing_else() {
     for crash in [MemoryNode::crash, MemoryNode::crash_with_data_loss] {
