@@ -1,8 +1,9 @@
 //! What a server's `INFO` says about its identity and its ability to keep locks.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redlock_core::ServerId;
+use tokio::time::Instant;
 
 use super::config::Config;
 use crate::adapter::cluster::Slots;
