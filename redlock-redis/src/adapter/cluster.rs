@@ -21,8 +21,8 @@ pub(crate) fn slots_command() -> Command<'static> {
     Command::new("CLUSTER").arg("SLOTS")
 }
 
-/// The hash slots that a master owns. Never empty.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The hash slots that a master owns.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Slots(Vec<RangeInclusive<u16>>);
 
 impl Slots {

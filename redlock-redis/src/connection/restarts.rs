@@ -2,6 +2,8 @@
 //!
 //! This module only keeps the records. The `head_start` module acts on them.
 
+mod assessment;
+
 use std::{mem, sync::Mutex, time::Duration};
 
 use redlock_core::{Resource, RestartPolicy, ServerId, Ttl, locked};
@@ -10,8 +12,9 @@ use tokio::{
     time::Instant,
 };
 
-use super::server_info::{Identity, ServerInfo};
-use crate::adapter::cluster::{Slots, hash_slot};
+use self::assessment::{KnownMaster, assess};
+use super::server_info::ServerInfo;
+use crate::adapter::cluster::hash_slot;
 
 /// What a node and its backup know about the restarts of their server, or of a cluster's masters.
 pub(crate) struct Restarts {
@@ -36,11 +39,11 @@ struct State {
     watched_at: Option<Instant>,
 }
 
+#[derive(Default)]
 struct Master {
-    slots: Slots,
-    id: Option<ServerId>,
+    known: KnownMaster,
     paused_until: Option<Instant>,
-    /// Grants that arrive by this time are known to come from the process `id`.
+    /// Grants that arrive by this time are known to come from the known process.
     vouched_until: Option<Instant>,
     /// When the last heartbeat was sent, and whether it has yet to be answered.
     asked_at: Option<Instant>,
@@ -65,43 +68,19 @@ impl Restarts {
     pub(crate) fn on_handshake(&self, server: &ServerInfo) {
         let now = Instant::now();
         let mut state = locked(&self.state);
-        let mut known = mem::take(&mut state.masters);
-        let had_outage = mem::take(&mut state.had_outage);
-        let locks: Vec<_> = known.iter_mut().filter_map(|it| it.locks.take()).collect();
-        let mut needs_check = false;
-        let mut has_restarted = false;
+        let mut old = mem::take(&mut state.masters);
+        let known: Vec<_> = old.iter().map(|it| it.known.clone()).collect();
+        let assessment = assess(&known, server, mem::take(&mut state.had_outage));
+        let locks: Vec<_> = old.iter_mut().filter_map(|it| it.locks.take()).collect();
         state.is_anonymous = server.is_anonymous();
-        for (slots, identity) in &server.masters {
-            // Resharding changes a master's slots, and a restart changes its ID.
-            let is_same = |master: &Master| {
-                master.slots == *slots || identity.id().is_some_and(|id| master.id == Some(id))
-            };
-            let previous = known
-                .iter()
-                .position(is_same)
-                .map(|at| known.swap_remove(at));
-            let was_known = previous.is_some();
-            let mut master = previous.unwrap_or_else(|| Master::new(slots.clone()));
-            master.slots.clone_from(slots);
-            let (may_have_changed, pause) = match *identity {
-                Identity::Known { id, .. } if master.id == Some(id) => (false, Duration::ZERO),
-                // A promoted replica, or a server that took a while to load its data, has been
-                // running for longer than holders have been able to use it.
-                Identity::Known { .. } if was_known || had_outage => (true, HEAD_START),
-                Identity::Known { min_age, .. } => (true, HEAD_START.saturating_sub(min_age)),
-                // Any new connection may lead to a new process, but most don't.
-                Identity::Anonymous if server.is_repeat => (false, Duration::ZERO),
-                Identity::Anonymous if had_outage => (true, HEAD_START),
-                Identity::Anonymous => (true, Duration::ZERO),
-                Identity::Unavailable => (false, Duration::ZERO),
-            };
-            if !pause.is_zero() {
-                master.paused_until = Some(now + pause);
+        for (verdict, (_, identity)) in assessment.verdicts.into_iter().zip(&server.masters) {
+            let previous = verdict.previous.map(|index| mem::take(&mut old[index]));
+            let mut master = previous.unwrap_or_default();
+            master.known = verdict.master;
+            if !verdict.pause.is_zero() {
+                master.paused_until = Some(now + verdict.pause);
             }
-            needs_check |= was_known && may_have_changed;
-            has_restarted |= was_known && !pause.is_zero();
-            if let Some(id) = identity.id() {
-                master.id = Some(id);
+            if identity.id().is_some() {
                 master.vouched_until = Some(now + MAX_ANSWER_AGE);
                 master.is_asking = false;
             }
@@ -113,10 +92,10 @@ impl Restarts {
                 master.watch(key, expiry);
             }
         }
-        state.restart_count += u64::from(has_restarted);
+        state.restart_count += u64::from(assessment.has_restarted);
         // Wakers can run arbitrary code, so unlock the mutex first.
         drop(state);
-        if needs_check {
+        if assessment.needs_check {
             self.detected_at.send_replace(Some(now));
         }
         self.answered.notify_waiters();
@@ -182,7 +161,7 @@ impl Restarts {
     pub(crate) fn on_answer(&self, key: &Resource, id: Option<ServerId>) -> bool {
         let mut is_expected = true;
         self.update(key, |master| {
-            is_expected = id.is_none() || id == master.id;
+            is_expected = id.is_none() || id == master.known.id;
             master.vouched_until = is_expected.then(|| Instant::now() + MAX_ANSWER_AGE);
             // After an unexpected answer, the handshake has the last word.
             master.is_asking = !is_expected;
@@ -260,23 +239,11 @@ impl Restarts {
         state
             .masters
             .iter_mut()
-            .find(|master| master.slots.contains(slot))
+            .find(|master| master.known.slots.contains(slot))
     }
 }
 
 impl Master {
-    const fn new(slots: Slots) -> Self {
-        Self {
-            slots,
-            id: None,
-            paused_until: None,
-            vouched_until: None,
-            asked_at: None,
-            is_asking: false,
-            locks: None,
-        }
-    }
-
     /// Returns the end of the current pause. Forgetting an old one saves reading the clock.
     fn pause(&mut self) -> Option<Instant> {
         self.paused_until.take_if(|until| *until <= Instant::now());

@@ -1,7 +1,10 @@
 use tokio::time::advance;
 
 use super::*;
-use crate::adapter::cluster::with_slot_tag;
+use crate::{
+    adapter::cluster::{Slots, with_slot_tag},
+    connection::server_info::Identity,
+};
 
 const MS: Duration = Duration::from_millis(1);
 const OLD: Duration = Duration::from_secs(3600);
