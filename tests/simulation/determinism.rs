@@ -4,6 +4,7 @@ use super::{
     fencing::{self, FenceCounters},
     multi_lock::{self, Persistence},
     operations,
+    redis::{self, Topology},
     waiting::wakeups::{self, settings::WaitSettings},
 };
 use crate::harness::{Logging, Recorder, Settings, scripted, seed_count};
@@ -40,13 +41,16 @@ fn same_seed_reproduces_run_across_processes() {
     assert!(output.contains(&format!("hashes: {hashes}\n")), "{output}");
 }
 
-/// Runs four workloads and returns each one's log hash and step count.
-fn hashes(seed: u64, logging: Logging) -> [(u64, u64); 4] {
-    let workloads: [fn(&Recorder); 4] = [
+/// Runs several workloads and returns each one's log hash and step count.
+fn hashes(seed: u64, logging: Logging) -> [(u64, u64); 7] {
+    let workloads: [fn(&Recorder); 7] = [
         |recorder| operations::run::run(recorder, Settings::valid),
         |recorder| wakeups::run(recorder, WaitSettings::draw),
         |recorder| multi_lock::run(recorder, Persistence::On),
         |recorder| fencing::run(recorder, FenceCounters::Kept),
+        |recorder| redis::run(recorder, Topology::Servers(3)),
+        |recorder| redis::run(recorder, Topology::Proxy),
+        |recorder| redis::run(recorder, Topology::Cluster),
     ];
     workloads.map(|workload| {
         let outcome = scripted(workload).run_seed(seed, logging);

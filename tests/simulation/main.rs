@@ -23,6 +23,7 @@
 //! | `jobs` | periods and windows of scheduled jobs |
 //! | `fencing` | fencing tokens without timing assumptions |
 //! | `quarantine` | node restarts with data loss |
+//! | `redis` | the real Redis node, against fake servers that restart and fail over |
 //! | `overload` | load that exceeds capacity |
 //! | `rollouts` | changes to the node list |
 //! | `determinism` | reproducing a run from its seed |
@@ -42,6 +43,7 @@ mod overload;
 mod parked_waiters;
 mod permits;
 mod quarantine;
+mod redis;
 mod rollouts;
 mod waiting;
 

@@ -31,6 +31,8 @@ pub(crate) enum Kind {
     UnreportedLoss,
     /// A loss was reported for a lock that was not lost.
     FalseLoss,
+    /// A node paused or reported a restart, although no server was replaced.
+    FalseAlarm,
     /// A key, ticket or subscription was left behind on a node.
     Leftover,
     /// A waiter wasn't served in time, or the run didn't terminate.

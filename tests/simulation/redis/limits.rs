@@ -1,0 +1,103 @@
+//! The cases in which the head start doesn't prevent two holders, as conditions on a run.
+//!
+//! Each one quotes its entry in `docs/guarantees.md`. The other entries describe things that the
+//! simulation doesn't have.
+
+use redlock_core::RestartPolicy;
+
+use super::{
+    checks::Hold,
+    history::{Condition, Replacement},
+    world::{Topology, World},
+};
+use crate::harness::MS;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Limit {
+    HolderCutOff,
+    AcquisitionInProgress,
+    QuickTakeover,
+    InfoDenied,
+    NoRunId,
+    FirstConnection,
+    Resharding,
+}
+
+impl Limit {
+    pub(super) const ALL: [Self; 7] = [
+        Self::HolderCutOff,
+        Self::AcquisitionInProgress,
+        Self::QuickTakeover,
+        Self::InfoDenied,
+        Self::NoRunId,
+        Self::FirstConnection,
+        Self::Resharding,
+    ];
+
+    pub(super) const fn wording(self) -> &'static str {
+        match self {
+            Self::HolderCutOff => "The holder is frozen, or can't reach",
+            Self::AcquisitionInProgress => "The lock was still being acquired",
+            Self::QuickTakeover => "takes over within a quarter of a second",
+            Self::InfoDenied => "The server rejects `INFO`",
+            Self::NoRunId => "The server reports no `run_id`",
+            Self::FirstConnection => "A client's first connection",
+            Self::Resharding => "The lock's hash slot is being migrated",
+        }
+    }
+
+    /// Returns the limit that allows `rival` to overlap with `holder`, who must have lost a key.
+    pub(super) fn find(world: &World, holder: &Hold, rival: &Hold) -> Option<Self> {
+        let replacements = world.history.replacements.iter();
+        let mut causes = replacements.filter(|it| it.lost_tokens.contains(&holder.token));
+        causes.find_map(|cause| {
+            let applies = |limit: &Self| limit.applies(world, cause, holder, rival);
+            Self::ALL.into_iter().find(applies)
+        })
+    }
+
+    fn applies(self, world: &World, cause: &Replacement, holder: &Hold, rival: &Hold) -> bool {
+        let Replacement { server, outage, .. } = cause;
+        let history = &world.history;
+        let holding = &world.ledger.processes[holder.process];
+        let contending = &world.ledger.processes[rival.process];
+        let lifetimes = holding.started_at.min(contending.started_at)..world.now();
+        match self {
+            Self::HolderCutOff => {
+                let head_start = outage.end..outage.end + RestartPolicy::HEAD_START;
+                let is_cut_off =
+                    |server| history.outage(holding.host, server, &head_start).is_some();
+                let voters = world.voters(holder.resources.first().as_str());
+                let unreachable = voters.filter(|server| is_cut_off(*server)).count();
+                is_cut_off(*server) || unreachable > world.topology.nodes() / 2
+            }
+            Self::AcquisitionInProgress => holder.acquired_at > outage.start,
+            Self::QuickTakeover => {
+                let is_announced = world.topology == Topology::Cluster || world.poses_as_cluster;
+                let was_waiting = rival.grant.follows_refusal && contending.tasks == 1;
+                world.topology.keeps_connections()
+                    && rival.grant.at <= outage.start + 250 * MS
+                    && !(is_announced && was_waiting)
+            }
+            Self::InfoDenied => history.had(Condition::DeniesInfo(*server), &lifetimes),
+            Self::NoRunId => {
+                let mut refusals = contending.refused_connections.iter();
+                world.topology == Topology::NoRunId
+                    && cause.looks_older
+                    && !refusals.any(|at| outage.contains(at))
+            }
+            Self::FirstConnection => {
+                let contact = contending.contacts.get(server);
+                cause.looks_older && contact.is_none_or(|at| *at >= outage.start)
+            }
+            Self::Resharding => {
+                let key = holder.resources.first().as_str();
+                let is_migration =
+                    |(it, _): &(Condition, _)| matches!(it, Condition::Migrating { .. });
+                let has_other_locks = holding.tasks > 1 || contending.tasks > 1;
+                world.was_migrating(key, &(outage.start..world.now()))
+                    || has_other_locks && history.during(&lifetimes).any(is_migration)
+            }
+        }
+    }
+}
