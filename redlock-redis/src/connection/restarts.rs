@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use self::assessment::{KnownMaster, assess};
-use super::server_info::ServerInfo;
+use super::server_info::{Identity, ServerInfo};
 use crate::adapter::cluster::hash_slot;
 
 /// What a node and its backup know about the restarts of their server, or of a cluster's masters.
@@ -30,13 +30,23 @@ pub(crate) struct Restarts {
 struct State {
     /// Empty until the first handshake. A standalone server owns all hash slots.
     masters: Vec<Master>,
-    /// Whether the server didn't identify itself in the latest handshake, so it gets no heartbeats.
-    is_anonymous: bool,
+    heartbeats: Heartbeats,
     /// Whether connecting has failed since the latest handshake.
     had_outage: bool,
     restart_count: u64,
     /// When a client with held locks last checked the connection.
     watched_at: Option<Instant>,
+}
+
+/// Whether there's any point in asking the server who it is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Heartbeats {
+    #[default]
+    Untried,
+    /// A handshake has found the server anonymous, and none has identified it.
+    Off,
+    /// This is final, because a proxy rejects `INFO` for as long as its server is down.
+    On,
 }
 
 #[derive(Default)]
@@ -72,13 +82,13 @@ impl Restarts {
         let known: Vec<_> = old.iter().map(|it| it.known.clone()).collect();
         let assessment = assess(&known, server, mem::take(&mut state.had_outage));
         let locks: Vec<_> = old.iter_mut().filter_map(|it| it.locks.take()).collect();
-        state.is_anonymous = server.is_anonymous();
-        for (verdict, (_, identity)) in assessment.verdicts.into_iter().zip(&server.masters) {
+        state.heartbeats = state.heartbeats.after(server);
+        for (verdict, identity) in assessment.verdicts.into_iter().zip(server.identities()) {
             let previous = verdict.previous.map(|index| mem::take(&mut old[index]));
             let mut master = previous.unwrap_or_default();
             master.known = verdict.master;
             if !verdict.pause.is_zero() {
-                master.paused_until = Some(now + verdict.pause);
+                master.paused_until = master.paused_until.max(Some(now + verdict.pause));
             }
             if identity.id().is_some() {
                 master.vouched_until = Some(now + MAX_ANSWER_AGE);
@@ -109,7 +119,7 @@ impl Restarts {
     /// `true` if that master has identified itself recently, and isn't paused.
     pub(crate) fn on_grant(&self, key: &Resource, ttl: Ttl) -> bool {
         let mut state = locked(&self.state);
-        let is_anonymous = state.is_anonymous;
+        let is_anonymous = state.is_anonymous();
         let Some(master) = self.master(&mut state, key) else {
             return true;
         };
@@ -122,7 +132,7 @@ impl Restarts {
     pub(crate) fn vouches_for(&self, key: &Resource, granted_at: Instant) -> bool {
         let mut state = locked(&self.state);
         let is_vouched = |master: &mut Master| master.vouched_until >= Some(granted_at);
-        state.is_anonymous || self.master(&mut state, key).is_none_or(is_vouched)
+        state.is_anonymous() || self.master(&mut state, key).is_none_or(is_vouched)
     }
 
     /// Completes the next time that [`vouches_for`](Self::vouches_for) may have become `true`.
@@ -181,7 +191,7 @@ impl Restarts {
     }
 
     pub(crate) fn is_anonymous(&self) -> bool {
-        locked(&self.state).is_anonymous
+        locked(&self.state).is_anonymous()
     }
 
     pub(crate) fn on_watch(&self) {
@@ -222,7 +232,7 @@ impl Restarts {
 
     fn claim(&self, key: &Resource, claim: impl FnOnce(&mut Master) -> bool) -> bool {
         let mut state = locked(&self.state);
-        !state.is_anonymous && self.master(&mut state, key).is_some_and(claim)
+        !state.is_anonymous() && self.master(&mut state, key).is_some_and(claim)
     }
 
     fn update(&self, key: &Resource, update: impl FnOnce(&mut Master)) {
@@ -240,6 +250,23 @@ impl Restarts {
             .masters
             .iter_mut()
             .find(|master| master.known.slots.contains(slot))
+    }
+}
+
+impl State {
+    fn is_anonymous(&self) -> bool {
+        self.heartbeats == Heartbeats::Off
+    }
+}
+
+impl Heartbeats {
+    fn after(self, server: &ServerInfo) -> Self {
+        let update = |state, identity| match identity {
+            Identity::Known { .. } => Self::On,
+            Identity::Anonymous { .. } if state != Self::On => Self::Off,
+            _ => state,
+        };
+        server.identities().fold(self, update)
     }
 }
 

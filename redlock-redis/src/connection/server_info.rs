@@ -6,7 +6,7 @@ use redlock_core::ServerId;
 use tokio::time::Instant;
 
 use super::config::Config;
-use crate::adapter::cluster::Slots;
+use crate::adapter::{Address, cluster::Slots};
 
 /// Information gathered during the handshake.
 #[derive(Debug, Default)]
@@ -14,7 +14,7 @@ pub(crate) struct ServerInfo {
     pub(crate) id: Option<ServerId>,
     pub(crate) eviction: Option<EvictionRisk>,
     /// The server, or each master of a cluster.
-    pub(super) masters: Vec<(Slots, Identity)>,
+    pub(super) masters: Vec<MasterInfo>,
     /// Whether the connection has completed a handshake before.
     pub(super) is_repeat: bool,
     /// The time of the handshake and the server's uptime at that time. Only set for a server that
@@ -33,6 +33,15 @@ pub(crate) enum EvictionRisk {
     Unreported,
 }
 
+/// A standalone server, or a master of a cluster.
+#[derive(Clone, Debug)]
+pub(super) struct MasterInfo {
+    /// Only set in a cluster.
+    pub(super) address: Option<Address>,
+    pub(super) slots: Slots,
+    pub(super) identity: Identity,
+}
+
 /// Which process a master is.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Identity {
@@ -42,31 +51,45 @@ pub(super) enum Identity {
         min_age: Duration,
     },
     /// It rejects `INFO`, or reports no `run_id`.
-    Anonymous,
+    Anonymous {
+        /// As above, or the maximum if it reports no uptime either.
+        min_age: Duration,
+    },
     /// It belongs to a cluster, and can't serve its slots at the moment.
     Unavailable,
+    /// It belongs to a cluster, and hasn't responded in time.
+    Unresponsive,
+}
+
+impl MasterInfo {
+    pub(super) fn standalone(identity: Identity) -> Self {
+        Self {
+            address: None,
+            slots: Slots::all(),
+            identity,
+        }
+    }
 }
 
 impl Identity {
     pub(super) const fn id(self) -> Option<ServerId> {
         match self {
             Self::Known { id, .. } => Some(id),
-            Self::Anonymous | Self::Unavailable => None,
+            Self::Anonymous { .. } | Self::Unavailable | Self::Unresponsive => None,
         }
     }
 }
 
 impl ServerInfo {
-    pub(super) fn is_anonymous(&self) -> bool {
-        let mut identities = self.masters.iter().map(|(_, identity)| identity);
-        identities.any(|identity| matches!(identity, Identity::Anonymous))
+    pub(super) fn identities(&self) -> impl Iterator<Item = Identity> {
+        self.masters.iter().map(|master| master.identity)
     }
 
     /// Merges in the result of an earlier handshake. Servers report uptime in whole seconds, so the
     /// earlier measurement may be more precise, and a master that is unavailable may still evict.
     pub(crate) fn merge(mut self, earlier: &Self) -> Self {
-        let mut identities = self.masters.iter().map(|(_, identity)| identity);
-        if identities.any(|identity| matches!(identity, Identity::Unavailable)) {
+        let is_unchecked = |it| matches!(it, Identity::Unavailable | Identity::Unresponsive);
+        if self.identities().any(is_unchecked) {
             self.eviction = self.eviction.or(earlier.eviction);
         }
         match (self.volatile_uptime(), earlier.volatile_uptime()) {
@@ -141,7 +164,10 @@ pub(super) fn identify<C: 'static>(info: &str, config: &Config<C>) -> Identity {
     if config.connector.is_cluster() {
         min_age = min_age.saturating_sub(CLUSTER_STARTUP_DELAY);
     }
-    server_id(info).map_or(Identity::Anonymous, |id| Identity::Known { id, min_age })
+    match server_id(info) {
+        Some(id) => Identity::Known { id, min_age },
+        None => Identity::Anonymous { min_age },
+    }
 }
 
 /// Returns a lower bound on the server's uptime.
@@ -212,13 +238,16 @@ mod tests {
     fn eviction_risk_is_only_cleared_once_every_master_has_responded() {
         let server = |identity, eviction| ServerInfo {
             eviction,
-            masters: vec![(Slots::all(), identity)],
+            masters: vec![MasterInfo::standalone(identity)],
             ..ServerInfo::default()
         };
-        let evicting = server(Identity::Anonymous, Some(EvictionRisk::Evicts));
+        let anonymous = Identity::Anonymous {
+            min_age: Duration::MAX,
+        };
+        let evicting = server(anonymous, Some(EvictionRisk::Evicts));
         let unavailable = server(Identity::Unavailable, None).merge(&evicting);
         assert_eq!(unavailable.eviction, Some(EvictionRisk::Evicts));
-        let corrected = server(Identity::Anonymous, None).merge(&unavailable);
+        let corrected = server(anonymous, None).merge(&unavailable);
         assert_eq!(corrected.eviction, None);
     }
 

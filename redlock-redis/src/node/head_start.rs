@@ -188,15 +188,17 @@ impl<C: Connection> Node<C> {
         } else {
             exchange.send(&Command::new("INFO").arg("server")).await
         };
-        match reply {
-            Ok(info) => {
-                let id = info.into_text().and_then(|info| server_id(&info));
-                if !self.restarts.on_answer(&key, id) {
-                    exchange.session.repeat_handshake(&self.config).await;
-                }
+        let id = match reply {
+            Ok(info) => info.into_text().and_then(|info| server_id(&info)),
+            // The server is up but may no longer say who it is, so waiting would only delay grants.
+            Err(error) if error.code() == Some("NOPERM") => None,
+            Err(error) if is_declined(&error) || error.is_permanent() => {
+                return self.restarts.on_declined(&key, asked_at);
             }
-            Err(error) if is_declined(&error) => self.restarts.on_declined(&key, asked_at),
-            Err(_) => {}
+            Err(_) => return,
+        };
+        if !self.restarts.on_answer(&key, id) {
+            exchange.session.repeat_handshake(&self.config).await;
         }
     }
 
@@ -215,8 +217,8 @@ impl<C: Connection> Node<C> {
 
 /// Completes the sentence after the node's label, in the error for a call that timed out.
 pub(super) const PAUSE_REASON: Advice = advice!(
-    "has just started or been replaced, so it grants no locks for a second: allow more time, or on \
-     a throwaway server, skip the wait with ",
+    "has just started or been replaced, so it grants no locks until holders have had time to check \
+     theirs: allow more time, or on a throwaway server, skip the wait with ",
     "restart_policy=trust",
     "restart_policy(RestartPolicy::Trust)"
 );

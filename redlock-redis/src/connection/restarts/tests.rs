@@ -2,12 +2,16 @@ use tokio::time::advance;
 
 use super::*;
 use crate::{
-    adapter::cluster::{Slots, with_slot_tag},
-    connection::server_info::Identity,
+    adapter::{
+        Address,
+        cluster::{Slots, with_slot_tag},
+    },
+    connection::server_info::MasterInfo,
 };
 
 const MS: Duration = Duration::from_millis(1);
 const OLD: Duration = Duration::from_secs(3600);
+const ANONYMOUS: Identity = Identity::Anonymous { min_age: OLD };
 
 const fn id(bits: u128) -> Option<ServerId> {
     Some(ServerId::new(bits))
@@ -28,7 +32,15 @@ fn ttl(millis: u32) -> Ttl {
 
 fn server(masters: impl IntoIterator<Item = (Slots, Identity)>) -> ServerInfo {
     let mut server = ServerInfo::default();
-    server.masters.extend(masters);
+    for (port, (slots, identity)) in (1..).zip(masters) {
+        let host = String::new();
+        let address = Some(Address { host, port });
+        server.masters.push(MasterInfo {
+            address,
+            slots,
+            identity,
+        });
+    }
     server
 }
 
@@ -83,8 +95,8 @@ async fn new_client_that_saw_an_outage_ignores_the_uptime() {
 async fn anonymous_server_is_checked_after_every_reconnect_but_only_paused_after_an_outage() {
     let restarts = Restarts::new(false);
     let mut detected = restarts.subscribe();
-    assert_eq!(meet(&restarts, Identity::Anonymous), None);
-    let mut repeat = server([(Slots::all(), Identity::Anonymous)]);
+    assert_eq!(meet(&restarts, ANONYMOUS), None);
+    let mut repeat = server([(Slots::all(), ANONYMOUS)]);
     repeat.is_repeat = true;
     restarts.on_handshake(&repeat);
     assert!(!detected.has_changed().unwrap());
@@ -92,12 +104,12 @@ async fn anonymous_server_is_checked_after_every_reconnect_but_only_paused_after
     assert!(!restarts.claim_beat(&key(0)));
     assert!(restarts.on_grant(&key(0), ttl(2000)));
 
-    assert_eq!(meet(&restarts, Identity::Anonymous), None);
+    assert_eq!(meet(&restarts, ANONYMOUS), None);
     assert_eq!(*detected.borrow_and_update(), Some(Instant::now()));
     assert_eq!(restarts.count(), 0);
 
     restarts.on_connect_failure();
-    assert_eq!(meet(&restarts, Identity::Anonymous), Some(1000 * MS));
+    assert_eq!(meet(&restarts, ANONYMOUS), Some(1000 * MS));
     assert!(detected.has_changed().unwrap());
 }
 
@@ -189,4 +201,23 @@ async fn unavailable_master_is_paused_once_it_is_back_only_if_it_has_changed() {
     meet_cluster(&restarts, [process(1, OLD), process(3, OLD)]);
     assert_eq!(restarts.paused_until(&key(3)), None);
     assert!(restarts.paused_until(&key(12)).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn young_anonymous_server_is_paused_by_its_uptime() {
+    let young = Identity::Anonymous { min_age: 300 * MS };
+    assert_eq!(meet(&Restarts::new(false), young), Some(700 * MS));
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_is_paused_for_longer_while_another_master_hangs() {
+    let pause = |other, min_age| {
+        let restarts = Restarts::new(true);
+        meet_cluster(&restarts, [process(1, OLD), process(2, OLD)]);
+        meet_cluster(&restarts, [other, process(3, min_age)]);
+        restarts.paused_until(&key(12)).unwrap() - Instant::now()
+    };
+    assert_eq!(pause(Identity::Unresponsive, 2000 * MS), 8000 * MS);
+    assert_eq!(pause(Identity::Unresponsive, OLD), 1000 * MS);
+    assert_eq!(pause(Identity::Unavailable, 2000 * MS), 1000 * MS);
 }
