@@ -58,6 +58,11 @@ struct Master {
     /// When the last heartbeat was sent, and whether it has yet to be answered.
     asked_at: Option<Instant>,
     is_asking: bool,
+    /// Whether it has refused an acquire since the last one was sent.
+    has_refused: bool,
+    /// The last unknown process to answer in its place. While a slot migrates to a new master, the
+    /// same one answers every time.
+    stranger: Option<ServerId>,
     /// The key that was locked last, and when the last lock expires. The user may access that key,
     /// and older ones are more likely to have moved to another master.
     locks: Option<(Resource, Instant)>,
@@ -169,13 +174,21 @@ impl Restarts {
 
     /// Records the answer to a heartbeat. Returns `false` if it comes from an unexpected process.
     pub(crate) fn on_answer(&self, key: &Resource, id: Option<ServerId>) -> bool {
-        let mut is_expected = true;
-        self.update(key, |master| {
-            is_expected = id.is_none() || id == master.known.id;
-            master.vouched_until = is_expected.then(|| Instant::now() + MAX_ANSWER_AGE);
-            // After an unexpected answer, the handshake has the last word.
-            master.is_asking = !is_expected;
-        });
+        let mut state = locked(&self.state);
+        let is_known = id.is_none() || state.masters.iter().any(|it| it.known.id == id);
+        let Some(master) = self.master(&mut state, key) else {
+            return true;
+        };
+        let is_expected = id.is_none() || id == master.known.id;
+        master.vouched_until = is_expected.then(|| Instant::now() + MAX_ANSWER_AGE);
+        // After an unexpected answer, the handshake has the last word.
+        master.is_asking = !is_expected;
+        let is_news = !is_known && mem::replace(&mut master.stranger, id) != id;
+        drop(state);
+        // A cluster's handshake takes seconds while a master hangs, so holders don't wait for it.
+        if is_news && self.is_cluster {
+            self.detected_at.send_replace(Some(Instant::now()));
+        }
         self.answered.notify_waiters();
         is_expected
     }
