@@ -145,17 +145,26 @@ impl Restarts {
         self.answered.notified()
     }
 
-    /// Returns `true` if the caller has to send the master of `key` its regular heartbeat.
+    /// Records a refused acquire, so that the next one is only granted with a fresh answer. To a
+    /// waiter, a takeover by a replica that lacks the lock looks just like a release.
+    pub(crate) fn on_refusal(&self, key: &Resource) {
+        self.update(key, |master| master.has_refused = true);
+    }
+
+    /// Returns `true` if an acquire has to bring the master of `key` a heartbeat.
     pub(crate) fn claim_beat(&self, key: &Resource) -> bool {
-        self.claim(key, Master::claim_beat)
+        self.claim(key, |master| {
+            if !mem::take(&mut master.has_refused) {
+                return master.claim_beat();
+            }
+            master.vouched_until = None;
+            master.claim_early_beat()
+        })
     }
 
     /// Like [`claim_beat`](Self::claim_beat), but also succeeds if the last one has been answered.
     pub(crate) fn claim_early_beat(&self, key: &Resource) -> bool {
-        self.claim(key, |master| {
-            master.asked_at.take_if(|_| !master.is_asking);
-            master.claim_beat()
-        })
+        self.claim(key, Master::claim_early_beat)
     }
 
     /// Returns a key of each master that may have this node's locks, and whose heartbeat is due.
@@ -304,6 +313,11 @@ impl Master {
             self.is_asking = true;
         }
         is_due
+    }
+
+    fn claim_early_beat(&mut self) -> bool {
+        self.asked_at.take_if(|_| !self.is_asking);
+        self.claim_beat()
     }
 }
 

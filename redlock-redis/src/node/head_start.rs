@@ -107,6 +107,11 @@ impl<C: Connection> Node<C> {
                 self.restarts.on_grant(key, ttl);
                 true
             }
+            // Other servers close their connections when they're replaced.
+            (Operation::Acquire { .. }, _) if self.config.connector.is_cluster() => {
+                self.restarts.on_refusal(key);
+                true
+            }
             _ => true,
         }
     }
