@@ -4,6 +4,7 @@
 use std::{sync::MutexGuard, time::Duration};
 
 use super::{
+    extend::Urgency,
     guard_state::{GuardState, RouteState, State},
     renewal::{RenewalKey, Route},
     restart_watch::Epoch,
@@ -69,13 +70,19 @@ impl<'a> Timetable<'a> {
     }
 
     /// Records the start of a renewal, which is also the check for every restart up to `epoch`.
-    pub(super) fn begin_renewal(&mut self, epoch: Epoch, now: Moment) {
+    pub(super) fn begin_renewal(&mut self, epoch: Epoch, now: Moment) -> Urgency {
+        let urgency = if self.route_state().checked < epoch {
+            Urgency::RestartCheck
+        } else {
+            Urgency::Routine
+        };
         // Schedule a retry first, in case this renewal panics or its runtime shuts down. It is due
         // only after the node timeout, so that it does not start while this renewal is running.
         self.plan_retry(now.saturating_add(self.node_timeout()), 0);
         let route = self.state.route_mut(self.route);
         route.checked = route.checked.max(epoch);
         debug_assert!(self.renew_at(epoch) >= Some(now), "the lock is still due");
+        urgency
     }
 
     /// Schedules the retry of a renewal or restart check that failed at `failed_at`.

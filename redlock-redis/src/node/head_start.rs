@@ -34,7 +34,7 @@ use crate::{
 
 impl<C: Connection> Node<C> {
     /// Executes `request`. A lock is only granted by a server that isn't paused, and that has
-    /// identified itself recently.
+    /// identified itself recently. A restore is exempt, because it only counts once it's extended.
     pub(super) async fn call_with_head_start(&self, request: &Request) -> Result<Reply, NodeError> {
         let reply = self.send(request).await?;
         if self.record_reply(request, &reply) {
@@ -81,7 +81,7 @@ impl<C: Connection> Node<C> {
     /// meantime leaves no key behind, and then shares its round trip with any heartbeat that is due.
     fn send<'a>(&'a self, request: &'a Request) -> impl Future<Output = Result<Reply, NodeError>> {
         let send = move |exchange| async move {
-            if let Operation::Acquire { .. } = request.operation {
+            if matches!(request.operation, Operation::Acquire { .. }) && !request.is_restore {
                 let key = request.resource();
                 if let Some(until) = self.restarts.paused_until(key) {
                     Box::pin(sleep_until(until)).await;
@@ -101,7 +101,7 @@ impl<C: Connection> Node<C> {
         let key = request.resource();
         match (request.operation, reply.vote) {
             (Operation::Acquire { ttl, .. }, Vote::Granted { .. }) => {
-                self.restarts.on_grant(key, ttl)
+                self.restarts.on_grant(key, ttl) || request.is_restore
             }
             (Operation::Extend { ttl }, Vote::Granted { .. }) => {
                 self.restarts.on_grant(key, ttl);

@@ -16,9 +16,10 @@ impl MemoryNode {
         self.state().restart_policy == RestartPolicy::HeadStart
     }
 
-    /// Waits until `request` may be sent. Only an acquire waits for the holders' head start.
+    /// Waits until `request` may be sent. Only a new lock waits for the holders' head start.
     pub(crate) async fn wait_out_pause(&self, request: &Request) {
         while let Operation::Acquire { .. } = request.operation
+            && !request.is_restore
             && let Some(until) = self.paused_until()
         {
             self.0.runtime.sleep_until(until).await;
