@@ -70,11 +70,8 @@ impl<C: Connection> Node<C> {
 
     /// Returns how often to redial a server that hasn't responded to a connection attempt yet. TCP
     /// retransmits too slowly for a holder to make use of its head start.
-    ///
-    /// A server that is slow to accept TLS connections would be swamped by the extra handshakes.
     pub(super) fn redial_interval(&self) -> Option<Duration> {
-        let is_urgent = self.restarts.is_watched() && self.config.connector.is_plaintext();
-        is_urgent.then_some(OUTAGE_INTERVAL)
+        self.restarts.is_watched().then_some(OUTAGE_INTERVAL)
     }
 
     /// Sends `request`. An acquire first waits out any pause, so that a process that exits in the
