@@ -13,6 +13,8 @@ use crate::adapter::{Address, cluster::Slots};
 pub(crate) struct ServerInfo {
     pub(crate) id: Option<ServerId>,
     pub(crate) eviction: Option<EvictionRisk>,
+    /// Only set if the server may be a [proxy](super::proxy).
+    pub(crate) shards: Option<Shards>,
     /// The server, or each master of a cluster.
     pub(super) masters: Vec<MasterInfo>,
     /// Whether the connection has completed a handshake before.
@@ -31,6 +33,15 @@ pub(crate) enum EvictionRisk {
     Denied,
     /// Its `INFO` has no policy.
     Unreported,
+}
+
+/// How many masters are behind a proxy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shards {
+    /// There was no need to count them, or scripts can't identify them.
+    Unknown,
+    One,
+    Several,
 }
 
 /// A standalone server, or a master of a cluster.
@@ -108,6 +119,11 @@ impl ServerInfo {
     }
 }
 
+/// Returns `standalone`, `cluster` or `sentinel`. Valkey has its own name for this field.
+pub(super) fn mode(info: &str) -> Option<&str> {
+    field(info, "redis_mode").or_else(|| field(info, "server_mode"))
+}
+
 pub(super) fn is_replica(info: &str) -> bool {
     field(info, "role") == Some("slave")
 }
@@ -161,7 +177,7 @@ pub(crate) fn server_id(info: &str) -> Option<ServerId> {
 /// Identifies the server's process from its `INFO`.
 pub(super) fn identify<C: 'static>(info: &str, config: &Config<C>) -> Identity {
     let mut min_age = min_uptime(info).unwrap_or(Duration::MAX);
-    if config.connector.is_cluster() {
+    if config.connector.is_cluster() || mode(info) == Some("cluster") {
         min_age = min_age.saturating_sub(CLUSTER_STARTUP_DELAY);
     }
     match server_id(info) {

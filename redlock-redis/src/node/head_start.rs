@@ -12,7 +12,9 @@ use futures::{
     StreamExt,
     stream::{self, BoxStream},
 };
-use redlock_core::{Delivery, FailureKind, NodeError, Operation, Reply, Request, Resource, Vote};
+use redlock_core::{
+    Delivery, FailureKind, NodeError, Operation, Reply, Request, Resource, Vote, locked,
+};
 use tokio::{
     runtime::Handle,
     sync::watch,
@@ -26,7 +28,7 @@ use super::{
 use crate::{
     adapter::{Command, Connection, Script},
     connection::{
-        ConnectionState, is_declined, server_id,
+        ConnectionState, Shards, is_declined, proxy, server_id,
         session::{self, Session},
     },
     requests::Exchange,
@@ -104,8 +106,10 @@ impl<C: Connection> Node<C> {
                 self.restarts.on_grant(key, ttl);
                 true
             }
-            // Other servers close their connections when they're replaced.
-            (Operation::Acquire { .. }, _) if self.config.connector.is_cluster() => {
+            // These are the servers that are known to be replaced without closing a connection.
+            (Operation::Acquire { .. }, _)
+                if self.config.connector.is_cluster() || self.sees_through_proxy() =>
+            {
                 self.restarts.on_refusal(key);
                 true
             }
@@ -183,10 +187,12 @@ impl<C: Connection> Node<C> {
             return;
         }
         let exchange = self.exchange(session);
-        // Outside a cluster, ask as the handshake does, since a sharding proxy routes scripts by key.
+        let script = |key| Command::script(Script::Identify, [key]).arg("server");
+        // Outside a cluster, ask as the handshake did, so that a proxy picks the same server.
         let reply = if exchange.is_cluster() {
-            let script = Command::script(Script::Identify, [key.as_str()]);
-            exchange.run(&script).await
+            exchange.run(&script(key.as_str())).await
+        } else if self.sees_through_proxy() {
+            exchange.run(&script(&proxy::heartbeat_key())).await
         } else {
             exchange.send(&Command::new("INFO").arg("server")).await
         };
@@ -202,6 +208,14 @@ impl<C: Connection> Node<C> {
         if !self.restarts.on_answer(&key, id) {
             exchange.session.repeat_handshake(&self.config).await;
         }
+    }
+
+    /// Returns `true` if scripts identify the server behind a proxy.
+    fn sees_through_proxy(&self) -> bool {
+        matches!(
+            locked(&self.server).shards,
+            Some(Shards::One | Shards::Several)
+        )
     }
 
     /// Returns the session, and reconnects if it has closed. This doesn't count as using an open

@@ -1,7 +1,7 @@
--- Returns the server section of INFO, or nil if scripts may not read it.
+-- Returns the section ARGV[1] of INFO, or nil if scripts may not read it.
 --
 -- KEYS[1] isn't accessed. It routes the call to the master that stores the key, and makes it fail
 -- while that master is loading its data or rejoining its cluster. A plain INFO would succeed before
 -- holders can check their locks.
-local info = redis.pcall('INFO', 'server')
+local info = redis.pcall('INFO', ARGV[1])
 return type(info) == 'string' and info

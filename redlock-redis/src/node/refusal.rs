@@ -1,8 +1,9 @@
-//! Refuses new locks unless the server is known not to evict them.
+//! Refuses new locks if the server may lose them unnoticed: by evicting them, or in the restart of a
+//! shard behind a proxy.
 
 use std::time::Duration;
 
-use redlock_core::{FailureKind, NodeError, NodeInfo, locked};
+use redlock_core::{FailureKind, NodeError, locked};
 
 use super::{
     Node,
@@ -10,13 +11,13 @@ use super::{
 };
 use crate::{
     adapter::{Connection, not_sent},
-    connection::{EvictionRisk, session::Session},
+    connection::{EvictionRisk, ServerInfo, Shards, session::Session},
 };
 
 impl<C: Connection> Node<C> {
-    /// Fails if the server may evict locks, unless that is allowed.
-    pub(super) async fn check_eviction(&self, session: &Session<C>) -> Result<(), NodeError> {
-        let refusal = || self.refusal(locked(&self.server).eviction?);
+    /// Fails if the server may lose locks unnoticed, unless that is allowed.
+    pub(super) async fn check_refusal(&self, session: &Session<C>) -> Result<(), NodeError> {
+        let refusal = || self.refusal(&locked(&self.server));
         if refusal().is_none() {
             return Ok(());
         }
@@ -34,27 +35,37 @@ impl<C: Connection> Node<C> {
         }
     }
 
-    /// Adds the refusal and the warning for `risk` to `info`.
-    pub(super) fn describe_eviction(&self, info: NodeInfo, risk: EvictionRisk) -> NodeInfo {
-        let (info, warning) = match (self.refusal(risk), risk) {
-            (Some(reason), EvictionRisk::Evicts) => (info.with_refusal(reason), REFUSED),
-            (Some(reason), _) => (info.with_refusal(reason), UNKNOWN),
-            (None, EvictionRisk::Evicts) => (info, ALLOWED),
-            // The user has checked the policy, and nothing contradicts them.
-            (None, _) => return info,
-        };
-        info.with_risk("eviction", warning)
-    }
-
-    fn refusal(&self, risk: EvictionRisk) -> Option<&'static str> {
-        let advice = match risk {
+    /// Returns the reason not to acquire locks on `server`, if there is one.
+    pub(super) fn refusal(&self, server: &ServerInfo) -> Option<&'static str> {
+        if server.shards == Some(Shards::Several) && self.config.has_head_start() {
+            return Some(SHARDED.text(&self.config));
+        }
+        let advice = match server.eviction? {
             EvictionRisk::Evicts => EVICTS,
             EvictionRisk::Denied => DENIED,
             EvictionRisk::Unreported => UNREPORTED,
         };
         (!self.config.allows_eviction).then(|| advice.text(&self.config))
     }
+
+    pub(super) fn eviction_warning(&self, server: &ServerInfo) -> Option<&'static str> {
+        match (server.eviction?, self.config.allows_eviction) {
+            (EvictionRisk::Evicts, false) => Some(REFUSED),
+            (EvictionRisk::Evicts, true) => Some(ALLOWED),
+            (_, false) => Some(UNKNOWN),
+            // The user has checked the policy, and nothing contradicts them.
+            (_, true) => None,
+        }
+    }
 }
+
+const SHARDED: Advice = advice!(
+    "the server is a proxy for several shards, whose restarts can't be watched, so a restart could \
+     give a lock two holders: make sure that the proxy honors hash tags (enable_hashtagging in \
+     Envoy), and then either use a restart quarantine, or accept the risk with ",
+    "restart_policy=trust",
+    "restart_policy(RestartPolicy::Trust)"
+);
 
 const EVICTS: Advice = advice!(
     "the server may evict held locks when its memory is full: set its maxmemory-policy to \
@@ -87,5 +98,5 @@ const ALLOWED: &str = "may evict held locks when its memory is full, so a lock m
 const UNKNOWN: &str =
     "does not reveal whether it evicts held locks, so no locks are acquired on it";
 
-/// How long a refusal stands before the next request makes the node read the policy again.
+/// How long a refusal stands before the next request makes the node check the server again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
