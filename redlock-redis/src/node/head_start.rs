@@ -13,7 +13,8 @@ use futures::{
     stream::{self, BoxStream},
 };
 use redlock_core::{
-    Delivery, FailureKind, NodeError, Operation, Reply, Request, Resource, Vote, locked,
+    Delivery, FailureKind, NodeError, Operation, Reply, Request, Resource, RestartPolicy, Vote,
+    locked,
 };
 use tokio::{
     runtime::Handle,
@@ -83,7 +84,7 @@ impl<C: Connection> Node<C> {
             if matches!(request.operation, Operation::Acquire { .. }) && !request.is_restore {
                 let key = request.resource();
                 if let Some(until) = self.restarts.paused_until(key) {
-                    Box::pin(sleep_until(until)).await;
+                    Box::pin(self.wait_out_pause(until)).await?;
                 }
                 if self.restarts.claim_beat(key) {
                     tokio::spawn(self.clone().beat(key.clone()));
@@ -92,6 +93,18 @@ impl<C: Connection> Node<C> {
             Exchange::execute(&exchange, request).await
         };
         self.execute(request.operation, send)
+    }
+
+    /// Fails rather than wait for longer than the usual head start. The attempt would time out, and
+    /// any key that it has set would stay until the pause is over.
+    async fn wait_out_pause(&self, until: Instant) -> Result<(), NodeError> {
+        let remaining = until - Instant::now();
+        if remaining > RestartPolicy::HEAD_START {
+            let label = Arc::clone(&self.config.label);
+            return Err(NodeError::quarantined(label, remaining));
+        }
+        sleep_until(until).await;
+        Ok(())
     }
 
     /// Returns `false` if `reply` grants an acquire that still has to be confirmed. That is decided
