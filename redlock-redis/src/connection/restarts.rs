@@ -60,9 +60,9 @@ struct Master {
     is_asking: bool,
     /// Whether it has refused an acquire since the last one was sent.
     has_refused: bool,
-    /// The last unknown process to answer in its place. While a slot migrates to a new master, the
-    /// same one answers every time.
-    stranger: Option<ServerId>,
+    /// The last other process to answer in its place, and when. While a slot migrates, the same one
+    /// answers every time.
+    stand_in: Option<(ServerId, Instant)>,
     /// The key that was locked last, and when the last lock expires. The user may access that key,
     /// and older ones are more likely to have moved to another master.
     locks: Option<(Resource, Instant)>,
@@ -148,7 +148,11 @@ impl Restarts {
     /// Records a refused acquire, so that the next one is only granted with a fresh answer. To a
     /// waiter, a takeover by a replica that lacks the lock looks just like a release.
     pub(crate) fn on_refusal(&self, key: &Resource) {
-        self.update(key, |master| master.has_refused = true);
+        self.update(key, |master| {
+            // While a slot migrates, every extra heartbeat would cost a handshake.
+            let is_settled = |(_, at): (_, Instant)| at.elapsed() > 2 * INTERVAL;
+            master.has_refused = master.stand_in.is_none_or(is_settled);
+        });
     }
 
     /// Returns `true` if an acquire has to bring the master of `key` a heartbeat.
@@ -192,7 +196,10 @@ impl Restarts {
         master.vouched_until = is_expected.then(|| Instant::now() + MAX_ANSWER_AGE);
         // After an unexpected answer, the handshake has the last word.
         master.is_asking = !is_expected;
-        let is_news = !is_known && mem::replace(&mut master.stranger, id) != id;
+        let is_news = !is_known && master.stand_in.map(|(last, _)| last) != id;
+        if !is_expected {
+            master.stand_in = id.map(|id| (id, Instant::now()));
+        }
         drop(state);
         // A cluster's handshake takes seconds while a master hangs, so holders don't wait for it.
         if is_news && self.is_cluster {
