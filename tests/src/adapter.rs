@@ -23,7 +23,6 @@ use redlocks::{
     adapter::{Connection, FromUrl, Node, NodeUrl, ServerUrl, UrlError},
     fred::FredConnection,
     redis_rs::RedisConnection,
-    settings::RestartPolicy,
 };
 
 pub use self::any_connection::{AnyConnection, AnyNode, any_node};
@@ -158,13 +157,10 @@ fn address(url: &str) -> &str {
         .unwrap()
 }
 
-/// Sets the node's connect and response timeouts to [`TEST_TIMEOUT`], and skips the pause that a new
-/// server would cause.
+/// Sets the node's connect and response timeouts to [`TEST_TIMEOUT`].
 pub fn with_test_timeouts<C: Connection>(node: Node<C>) -> Node<C> {
     node.connect_timeout(TEST_TIMEOUT)
         .response_timeout(TEST_TIMEOUT)
-        .restart_policy(RestartPolicy::Trust)
-        .unwrap()
 }
 
 /// Installs ring as the crypto provider, since rustls can't pick one when all features are enabled.

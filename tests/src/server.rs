@@ -14,6 +14,10 @@
 //! The harness runs `redis-server` from the `PATH`, or the binary named by `REDLOCKS_SERVER`. If
 //! it's missing, tests fail rather than being skipped.
 //!
+//! With the default restart policy, a new server grants no locks for a second. Use
+//! [`Server::start_settled`] to avoid that wait, or if a test relies on an acquire being sent
+//! immediately.
+//!
 //! Use a [`Proxy`] to inject network faults and a [`FakeServer`] to inject bad replies.
 
 pub(crate) mod certificate;
@@ -29,6 +33,7 @@ pub(crate) mod programs;
 mod proxy;
 mod sentinel;
 mod servers;
+mod spares;
 pub(crate) mod temp_dir;
 pub(crate) mod template;
 mod wait;

@@ -13,22 +13,20 @@ use futures::future::{join_all, try_join_all};
 use redis::cluster::ClusterClient;
 use redlock_core::{FailureKind, KeyState, LockNode};
 use redlock_testkit::NodeExt;
-use redlocks::{Guard, Redlock, redis_rs::RedisNode, settings::RestartPolicy};
+use redlocks::{Guard, Redlock, redis_rs::RedisNode};
 use redlocks_tests::{
     Adapter,
     adapter::{AnyNode, TEST_TIMEOUT},
     each_adapter,
     server::{Cluster, Options, Server},
-    timeouts::wait_until,
+    timeouts::{block_until, wait_until},
 };
-use tokio::{
-    task::JoinSet,
-    time::{sleep, timeout},
-};
+use tokio::{task::JoinSet, time::sleep};
 
 use crate::managed::support::{has_subscriber, redlock};
 use crate::support::{
     HOUR,
+    clock::{outlast_heartbeat, single_threaded_client, with_paced_clock},
     cluster::{grants_lock_on, name_on, partial_coverage_cluster},
     resource,
 };
@@ -230,24 +228,41 @@ each_adapter!(
 );
 async fn holder_checks_its_lock_after_a_failover_and_again_after_a_failback(adapter: Adapter) {
     let (cluster, replica) = with_replica();
-    let node = adapter.cluster(cluster.urls());
-    let redlock = redlock(node.restart_policy(RestartPolicy::HeadStart).unwrap());
+    let holder = single_threaded_client(adapter.cluster(cluster.urls()));
     let name = name_on(&cluster, 0);
-    let lock = redlock.lock(&name).timeout(TEST_TIMEOUT);
-    let guard = lock.ttl(10 * TEST_TIMEOUT).await.unwrap();
-    for successor in [&replica, &cluster[0]] {
+    let guard = holder.lock(&name).await.unwrap();
+    // A bare node only sends heartbeats when it acquires.
+    let rival = adapter.cluster(cluster.urls());
+    let other = format!("{{{name}}}other");
+    let wait_for_rival = || {
+        wait_until("the rival locks", async || {
+            grants_lock_on(&rival, &other).await
+        })
+    };
+    wait_for_rival().await;
+    for (master, successor) in [(&cluster[0], &replica), (&replica, &cluster[0])] {
         let is_in_sync = async || {
             let info: String = successor.cmd(&["INFO", "replication"]).unwrap();
             info.contains("master_link_status:up") && !successor.keys().unwrap().is_empty()
         };
         wait_until("the replica has the lock", is_in_sync).await;
         let expiry = guard.lease().valid_until();
+        outlast_heartbeat(master).await;
         promote(successor);
-        // No regular renewal is due, and the periodic handshake would take a minute.
-        let is_checked = async || guard.lease().valid_until() > expiry;
-        let checked = wait_until("the holder checks its lock", is_checked);
-        timeout(TEST_TIMEOUT / 2, checked).await.unwrap();
-        wait_for_lock_cycle(&redlock, &name).await;
+        // Until then, the old master still grants locks. Blocking keeps the holder from starting
+        // ahead of the rival.
+        block_until("the old master steps down", || {
+            let info: String = master.cmd(&["INFO", "replication"]).unwrap();
+            info.contains("role:slave")
+        });
+        with_paced_clock(successor, async {
+            wait_for_rival().await;
+            // No regular renewal is due, so only a check can have extended the lock.
+            let is_checked = guard.lease().valid_until() > expiry;
+            assert!(is_checked, "the rival was granted a lock first");
+        })
+        .await;
+        wait_for_lock_cycle(&holder, &name).await;
     }
 }
 

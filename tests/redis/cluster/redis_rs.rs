@@ -10,7 +10,7 @@ use redlock_testkit::NodeExt;
 use redlocks::{adapter::Durability, redis_rs::RedisNode};
 use redlocks_tests::{
     adapter::{TEST_TIMEOUT, cluster_url, with_test_timeouts},
-    server::{Cluster, Server},
+    server::{Cluster, Monitor, Server},
 };
 use tokio::time::timeout;
 
@@ -66,6 +66,8 @@ async fn resources_on_all_masters_can_be_locked() {
     for server in cluster.iter() {
         server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
     }
+    let start_monitor = |server| Monitor::start(server).unwrap();
+    let monitors: Vec<_> = cluster.iter().map(start_monitor).collect();
     for n in 0..200 {
         let name = format!("resource-{n}");
         masters.insert(cluster.owner(cluster.slot(&name).unwrap()).unwrap());
@@ -97,11 +99,12 @@ async fn resources_on_all_masters_can_be_locked() {
         assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
     }
     assert_eq!(masters.len(), 3);
-    // The scripts were preloaded on every master, so no request had to fall back to `EVAL`.
-    for server in cluster.iter() {
+    // The scripts were preloaded on every master, so only heartbeats had to fall back to `EVAL`.
+    for (server, monitor) in cluster.iter().zip(monitors) {
         assert!(server.calls("evalsha").unwrap() > 0);
-        let errors: String = server.cmd(&["INFO", "errorstats"]).unwrap();
-        assert!(!errors.contains("NOSCRIPT"), "{errors}");
+        let mut fallbacks = monitor.finish(server).unwrap();
+        fallbacks.retain(|line| line.contains(r#""EVAL""#) && !line.contains("'INFO', 'server'"));
+        assert_eq!(fallbacks, [""; 0]);
     }
     assert!(node.info().server_id().is_some());
 }

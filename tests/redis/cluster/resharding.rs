@@ -11,7 +11,6 @@ use redlocks::{
         fred::prelude::{Builder, ClientLike, Config, KeysInterface},
     },
     node::{LockNode, Resource, Token, Vote},
-    settings::RestartPolicy,
 };
 use redlocks_tests::{
     Adapter,
@@ -237,7 +236,6 @@ each_adapter!(moved_slot_is_not_mistaken_for_a_restart);
 async fn moved_slot_is_not_mistaken_for_a_restart(adapter: Adapter) {
     let cluster = partial_coverage_cluster();
     let node = adapter.open(&cluster_url(&cluster));
-    let node = node.restart_policy(RestartPolicy::HeadStart).unwrap();
     let moved = name_on(&cluster, 0);
     assert!(grants_lock_on(&node, &moved).await);
     cluster.move_slot(cluster.slot(&moved).unwrap(), 1).unwrap();

@@ -34,7 +34,7 @@ type ManagerAdapter = Adapter<redis_0_32::aio::ConnectionManager>;
 
 #[tokio::test]
 async fn skipped_reply_on_connection_manager_grants_nothing() {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let config = redis::aio::ConnectionManagerConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None);
@@ -51,7 +51,7 @@ async fn skipped_reply_on_connection_manager_grants_nothing() {
 
 #[tokio::test]
 async fn skipped_reply_on_custom_adapter_grants_nothing() {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let connection = custom_adapter(&server).await;
     let node = with_test_timeouts(Node::borrow_unchecked(connection.clone()).unwrap());
     assert_skipped_reply_grants_nothing(&server, node, move |name, [first, second]| {
@@ -124,7 +124,7 @@ async fn resubscribing_cluster_connection_neither_grants_nor_renews() {
 /// token in replies wouldn't be enough, because both renewals have the same token.
 #[tokio::test]
 async fn earlier_renewal_reply_neither_prolongs_nor_transfers_a_lock() {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let (connection, node) = Replaying::connect(&server).await;
     let redlock = builder().node(node).build().unwrap();
     let hour = Duration::from_millis(HOUR);
@@ -143,7 +143,7 @@ async fn earlier_renewal_reply_neither_prolongs_nor_transfers_a_lock() {
 
 #[tokio::test]
 async fn earlier_grant_neither_restores_a_key_nor_confirms_a_fence() {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let (connection, node) = Replaying::connect(&server).await;
     let name = resource("payout");
     let mine = token("mine");
@@ -161,7 +161,7 @@ async fn earlier_grant_neither_restores_a_key_nor_confirms_a_fence() {
 
 #[tokio::test]
 async fn python_lock_node_rejects_grant_for_another_lock() {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     server.cmd::<()>(&["SET", "lock:payout", "python"]).unwrap();
     let (connection, node) = Replaying::connect(&server).await;
     let node = PythonLockNode::from(node);
@@ -176,7 +176,7 @@ async fn python_lock_node_rejects_grant_for_another_lock() {
 
 #[tokio::test]
 async fn status_of_another_key_does_not_hide_a_job_mark() {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let job = |redlock: &Redlock| redlock.once("invoices", "monday", TEST_TIMEOUT);
     let other_host = independent_client(&server.url());
     let (_guard, mark) = job(&other_host).acquire().await.unwrap().unwrap();
@@ -191,7 +191,7 @@ async fn status_of_another_key_does_not_hide_a_job_mark() {
 
 #[tokio::test]
 async fn cache_rejects_value_of_another_key() {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let (connection, node) = Replaying::connect(&server).await;
     let cache = ServerCache::from_node(node);
     cache.write("ann", b"100", ttl(HOUR)).await.unwrap();
@@ -203,7 +203,7 @@ async fn cache_rejects_value_of_another_key() {
 
 #[tokio::test]
 async fn mismatched_refusal_is_transient_and_requires_a_release() {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let holder = independent_client(&server.url());
     let _held = holder.lock("payout").await.unwrap();
     let (connection, node) = Replaying::connect(&server).await;

@@ -46,7 +46,7 @@ async fn cluster_connection() {
     let mut cluster = Cluster::start().unwrap();
     let url = cluster[0].url();
     let node = Kind::ClusterConnection
-        .open(&url, Timeouts::Default, RestartPolicy::Trust)
+        .open(&url, Timeouts::Default, RestartPolicy::default())
         .await;
     let redlock = Redlock::builder()
         .node(node.unwrap())
@@ -76,7 +76,7 @@ async fn cluster_connection() {
 
 fn assert_survives_outages(kind: Kind) {
     let connect = |url: String| async move {
-        kind.open(&url, Timeouts::Default, RestartPolicy::Trust)
+        kind.open(&url, Timeouts::Default, RestartPolicy::default())
             .await
     };
     let mut failures = Vec::new();

@@ -9,7 +9,6 @@ use std::{
 use redlock_testkit::NodeExt;
 use redlocks::{
     Guard, Redlock,
-    adapter::{Connection, Node},
     node::{Delivery, LockNode, Vote},
     redis_rs::{
         RedisNode,
@@ -25,11 +24,7 @@ use redlocks_tests::{
 };
 use tokio::time::{sleep, timeout};
 
-use crate::support::{exists, resource, token, ttl};
-
-pub(super) fn with_head_start<C: Connection>(node: Node<C>) -> Node<C> {
-    node.restart_policy(RestartPolicy::HeadStart).unwrap()
-}
+use crate::support::{clock::with_paced_clock, exists, is_paused, resource, token, ttl};
 
 pub(super) fn client(node: impl LockNode) -> Redlock {
     timeouts::builder().node(node).build().unwrap()
@@ -58,7 +53,7 @@ each_adapter!(try_acquire_and_check_succeed_on_a_new_server);
 async fn try_acquire_and_check_succeed_on_a_new_server(adapter: Adapter) {
     let started = Instant::now();
     let server = Server::start().unwrap();
-    let [trying, checking] = [(); 2].map(|()| client(with_head_start(adapter.node(&server))));
+    let [trying, checking] = [(); 2].map(|()| client(adapter.node(&server)));
     let (guard, report) = tokio::join!(trying.lock("r").try_acquire(), checking.check());
     assert!(guard.unwrap().is_some());
     assert_eq!(report.unwrap().granted(), 1);
@@ -68,7 +63,7 @@ async fn try_acquire_and_check_succeed_on_a_new_server(adapter: Adapter) {
 each_adapter!(timeout_during_the_pause_names_the_cause_and_the_opt_out);
 async fn timeout_during_the_pause_names_the_cause_and_the_opt_out(adapter: Adapter) {
     let mut server = Server::start().unwrap();
-    let node = with_head_start(adapter.node(&server));
+    let node = adapter.node(&server);
     restart_and_reconnect(&mut server, &node).await;
     // Stop the clock, so that the pause outlasts the call on any machine.
     tokio::time::pause();
@@ -104,24 +99,30 @@ fn is_immediate(connect: impl Future) -> bool {
     (0..20).any(|_| connect.as_mut().poll(&mut context).is_ready())
 }
 
-fn is_paused(node: &dyn LockNode) -> bool {
-    format!("{:?}", node.info()).contains("just started")
-}
-
 // Otherwise, extending, adopting or inspecting a lock would wait for the pause too.
 each_adapter!(connecting_does_not_wait_for_the_pause);
 async fn connecting_does_not_wait_for_the_pause(adapter: Adapter) {
     let mut server = Server::start().unwrap();
-    let node = with_head_start(adapter.node(&server));
-    restart_and_reconnect(&mut server, &node).await;
-    assert!(node.connect().is_none_or(is_immediate));
+    let node = adapter.node(&server);
+    let name = resource("r");
+    node.inspect(&name).await.unwrap();
+    // The first server's pause must not be mistaken for the restart's.
+    wait_until("the first pause ends", async || !is_paused(&node)).await;
+    server.restart().unwrap();
+    with_paced_clock(&server, async {
+        let has_reconnected = async || node.inspect(&name).await.is_ok();
+        wait_until("the node reconnects", has_reconnected).await;
+        assert!(node.connect().is_none_or(is_immediate));
+        assert!(is_paused(&node));
+    })
+    .await;
 }
 
 // Otherwise, a process that reached its quorum elsewhere and exited would leave the key behind.
 each_adapter!(paused_node_sets_no_key);
 async fn paused_node_sets_no_key(adapter: Adapter) {
     let mut server = Server::start().unwrap();
-    let node = with_head_start(adapter.node(&server));
+    let node = adapter.node(&server);
     node.check().await.unwrap();
     server.restart().unwrap();
     let restarted = Instant::now();
@@ -180,7 +181,7 @@ async fn grant_that_is_held_back_through_a_second_restart_fails() {
 each_adapter!(persistent_server_keeps_its_locks_through_a_restart);
 async fn persistent_server_keeps_its_locks_through_a_restart(adapter: Adapter) {
     let mut server = Options::new().persistent().start().unwrap();
-    let redlock = client(with_head_start(adapter.node(&server)));
+    let redlock = client(adapter.node(&server));
     let guard = redlock.lock("r").await.unwrap();
     server.restart().unwrap();
     wait_for_check(&guard).await;
@@ -191,7 +192,7 @@ each_adapter!(reset_connection_causes_no_pause_and_no_loss);
 async fn reset_connection_causes_no_pause_and_no_loss(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
-    let node = with_head_start(adapter.open(&proxy.url()));
+    let node = adapter.open(&proxy.url());
     let redlock = client(node.clone());
     let guard = redlock.lock("r").await.unwrap();
     let before = server.calls("script|load").unwrap();
@@ -224,7 +225,7 @@ async fn custom_client_example_reports_a_loss_soon_after_an_outage() {
 #[ignore = "slow"]
 async fn holder_backs_off_after_a_long_outage() {
     let mut server = Server::start().unwrap();
-    let node = with_head_start(Adapter::REDIS_RS.node(&server));
+    let node = Adapter::REDIS_RS.node(&server);
     let builder = timeouts::builder().runtime(redlocks::runtime::TokioRuntime::new());
     let guard = builder.node(node).build().unwrap().lock("r").await.unwrap();
     server.kill();

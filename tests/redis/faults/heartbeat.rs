@@ -30,7 +30,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::head_start::{client, wait_for_check, with_head_start};
+use super::head_start::{client, wait_for_check};
+use crate::support::clock::{outlast_heartbeat, single_threaded_client, with_paced_clock};
 
 /// Routes each command to a shard by its key, as Envoy does. The first shard answers `INFO`. While a
 /// shard is down, its commands get an error reply.
@@ -55,7 +56,7 @@ impl Gateway {
     fn nodes(&self) -> [Node<Self>; 2] {
         let connector: SharedConnector<Self> = Arc::new(self.clone());
         let nodes = [Node::new(connector), Node::borrow_unchecked(self.clone())];
-        nodes.map(|node| with_head_start(with_test_timeouts(node.unwrap())))
+        nodes.map(|node| with_test_timeouts(node.unwrap()))
     }
 }
 
@@ -120,16 +121,25 @@ fn has_detected_restart(node: &dyn LockNode) -> bool {
 const STALE: Duration = Duration::from_millis(300);
 
 #[tokio::test]
-async fn holder_behind_a_proxy_learns_of_a_restart_and_reports_it_once() {
+async fn holder_behind_a_proxy_learns_of_a_restart_before_a_rival_acquires_and_reports_it_once() {
     let mut server = Server::start().unwrap();
-    for node in Gateway::new([&server]).nodes() {
+    let [holders, rivals] = [(); 2].map(|()| Gateway::new([&server]).nodes());
+    for (node, rival) in holders.into_iter().zip(rivals) {
         let log = Arc::<RestartLog>::default();
-        let builder = timeouts::builder().observer(Arc::clone(&log));
+        let builder = timeouts::builder().runtime(TokioRuntime::new());
+        let builder = builder.observer(Arc::clone(&log));
         let redlock = builder.node(node.clone()).build().unwrap();
         let guard = redlock.lock("r").await.unwrap();
+        let rival = single_threaded_client(rival);
+        rival.check().await.unwrap();
+        outlast_heartbeat(&server).await;
         server.restart().unwrap();
-        // The periodic handshake would take a minute.
-        timeout(LONG / 2, guard.lost()).await.unwrap();
+        let next = with_paced_clock(&server, async {
+            let next = rival.lock("r").await.unwrap();
+            assert!(!guard.is_valid(), "the lock has two holders");
+            next
+        });
+        next.await.release().await.check().unwrap();
         redlock.lock("other").await.unwrap().release().await;
         assert_eq!(*log.0.lock().unwrap(), [node.label()]);
     }
@@ -184,7 +194,7 @@ async fn other_shards_grant_locks_while_the_one_that_answers_info_is_down() {
 async fn periodic_handshake_keeps_the_eviction_policy_if_info_fails() {
     let server = Server::start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
-    let redlock = client(with_head_start(Adapter::REDIS_RS.open(&fake.url())));
+    let redlock = client(Adapter::REDIS_RS.open(&fake.url()));
     redlock.check().await.unwrap();
     fake.set_reply("INFO", FakeReply::Bytes(b"-upstream failure\r\n"));
     let before = server.calls("script|load").unwrap();
@@ -202,7 +212,7 @@ async fn node_sends_a_few_heartbeats_per_second_and_only_while_it_has_locks(adap
     let proxy = Proxy::start(&server).unwrap();
     // An explicit runtime turns off the renewal thread, which connects if this one is starved.
     let builder = timeouts::builder().runtime(TokioRuntime::new());
-    let redlock = builder.node(with_head_start(adapter.open(&proxy.url())));
+    let redlock = builder.node(adapter.open(&proxy.url()));
     let redlock = redlock.build().unwrap();
     redlock.check().await.unwrap();
     let traffic = proxy.traffic().requests.arrived;
@@ -237,7 +247,9 @@ async fn server_that_denies_info_gets_no_heartbeats_but_a_check_after_each_recon
 ) {
     let rules = ["~*", "&*", "+@all", "-info"];
     let mut server = Options::new().user("app", "secret", rules).start().unwrap();
-    let node = with_head_start(adapter.open(&server.url_for("app").unwrap())).allow_eviction();
+    let node = adapter
+        .open(&server.url_for("app").unwrap())
+        .allow_eviction();
     let builder = timeouts::builder().runtime(TokioRuntime::new());
     let redlock = builder.node(node).build().unwrap();
     let guard = redlock.lock("r").await.unwrap();
@@ -272,13 +284,20 @@ each_adapter!(strict_holder_checks_its_lock_after_a_failover);
 async fn strict_holder_checks_its_lock_after_a_failover(adapter: Adapter) {
     let [old, new] = [(); 2].map(|()| Options::new().persistent().start().unwrap());
     let proxy = Proxy::start(&old).unwrap();
-    let redlock = client(with_head_start(adapter.open(&proxy.url())).strict());
-    let guard = redlock.lock("r").await.unwrap();
+    let [holder, rival] =
+        [(); 2].map(|()| single_threaded_client(adapter.open(&proxy.url()).strict()));
+    let guard = holder.lock("r").await.unwrap();
+    rival.check().await.unwrap();
+    outlast_heartbeat(&old).await;
     let failed_over = Instant::now();
     proxy.redirect_to(&new);
     proxy.cut();
-    timeout(LONG, guard.lost()).await.unwrap();
-    let _next = redlock.lock("other").await.unwrap();
+    with_paced_clock(&new, async {
+        let _next = rival.lock("r").await.unwrap();
+        assert!(!guard.is_valid(), "the lock has two holders");
+    })
+    .await;
+    let _other = holder.lock("other").await.unwrap();
     assert!(failed_over.elapsed() >= RestartPolicy::HEAD_START);
 }
 
@@ -290,7 +309,7 @@ async fn holder_only_redials_an_unresponsive_server_without_tls(adapter: Adapter
     ] {
         let mut server = options.start().unwrap();
         let builder = timeouts::builder().runtime(TokioRuntime::new());
-        let builder = builder.node(with_head_start(adapter.node(&server)));
+        let builder = builder.node(adapter.node(&server));
         let _guard = builder.build().unwrap().lock("r").await.unwrap();
         server.kill();
         let listener = TcpListener::bind(("127.0.0.1", server.port()))

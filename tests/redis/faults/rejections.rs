@@ -102,7 +102,7 @@ async fn refused_database_selection_is_a_configuration_error(adapter: Adapter) {
 
 each_adapter!(missing_acl_permission_is_a_configuration_error);
 async fn missing_acl_permission_is_a_configuration_error(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let user = [
         "ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-set",
     ];
@@ -114,7 +114,7 @@ async fn missing_acl_permission_is_a_configuration_error(adapter: Adapter) {
 
 each_adapter!(multi_lock_that_fails_halfway_leaves_no_key);
 async fn multi_lock_that_fails_halfway_leaves_no_key(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     // The script may access both keys, but can only set the first. Selectors require Redis 7.
     let user = ["ACL", "SETUSER", "default", "-set", "(+set ~a)"];
     server.cmd::<()>(&user).unwrap();
@@ -127,7 +127,7 @@ async fn multi_lock_that_fails_halfway_leaves_no_key(adapter: Adapter) {
 
 each_adapter!(documented_acl_allows_locking);
 async fn documented_acl_allows_locking(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let mut user = vec!["ACL", "SETUSER", "u", "on", ">secret", "~lock:*"];
     user.extend([
         "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+info",
@@ -160,7 +160,7 @@ async fn documented_acl_allows_locking(adapter: Adapter) {
 
 each_adapter!(release_fails_without_acl_permission_to_delete);
 async fn release_fails_without_acl_permission_to_delete(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let user = ["ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all"];
     server.cmd::<()>(&user).unwrap();
     let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
@@ -178,7 +178,7 @@ async fn release_fails_without_acl_permission_to_delete(adapter: Adapter) {
 
 each_adapter!(demoted_master_is_rejected_until_promoted);
 async fn demoted_master_is_rejected_until_promoted(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     assert_eq!(acquire(&node).await.unwrap(), Vote::granted());
     server.make_read_only().unwrap();
@@ -198,7 +198,7 @@ async fn demoted_master_is_rejected_until_promoted(adapter: Adapter) {
 
 each_adapter!(requests_to_replica_fail_even_if_acl_denies_info);
 async fn requests_to_replica_fail_even_if_acl_denies_info(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let user = [
         "ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-info",
     ];
@@ -226,7 +226,7 @@ async fn requests_to_replica_fail_even_if_acl_denies_info(adapter: Adapter) {
 
 each_adapter!(extend_and_release_work_when_out_of_memory);
 async fn extend_and_release_work_when_out_of_memory(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let held = resource("held");
     let mine = token("mine");
@@ -246,7 +246,7 @@ async fn extend_and_release_work_when_out_of_memory(adapter: Adapter) {
 
 each_adapter!(server_with_too_few_replicas_rejects_acquire);
 async fn server_with_too_few_replicas_rejects_acquire(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     server
         .cmd::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"])
@@ -257,7 +257,7 @@ async fn server_with_too_few_replicas_rejects_acquire(adapter: Adapter) {
 
 each_adapter!(server_with_failed_snapshot_rejects_acquire);
 async fn server_with_failed_snapshot_rejects_acquire(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     // Connect now: once saving has failed, the server would reject the handshake.
     node.inspect(&resource("r")).await.unwrap();
@@ -281,7 +281,7 @@ each_adapter!(
     worker_threads = 2
 );
 async fn busy_server_rejects_acquire(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     assert!(grants_lock(&node).await);
     server
@@ -435,7 +435,7 @@ async fn unresponsive_server_hits_connect_timeout(adapter: Adapter) {
 
 each_adapter!(closed_ports_and_unknown_hosts_are_unreachable);
 async fn closed_ports_and_unknown_hosts_are_unreachable(adapter: Adapter) {
-    let mut server = Server::start().unwrap();
+    let mut server = Server::start_settled().unwrap();
     server.kill();
     assert_connect_fails(
         adapter,
@@ -471,7 +471,7 @@ async fn missing_auth_is_a_configuration_error_with_resp3(adapter: Adapter) {
 
 each_adapter!(nonexistent_database_is_a_configuration_error);
 async fn nonexistent_database_is_a_configuration_error(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let url = server.url().replace("/0", "/16");
     let error = adapter
         .open(&url)

@@ -32,7 +32,7 @@ async fn acquire(node: &AnyNode) -> Result<Vote, NodeError> {
 
 each_adapter!(refusal_reports_zero_ttl_if_key_just_expired);
 async fn refusal_reports_zero_ttl_if_key_just_expired(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let (fake, node) = connect(adapter, &server).await;
     fake.set_reply("SET", NIL);
     assert_eq!(
@@ -45,7 +45,7 @@ each_adapter!(acquire_outcome_is_unknown_if_holder_cannot_be_read);
 /// If `SET` is refused and the holder can't be read, the outcome is unknown. The key may contain
 /// our own token, so cleanup must not skip this node.
 async fn acquire_outcome_is_unknown_if_holder_cannot_be_read(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let (fake, node) = connect(adapter, &server).await;
     fake.set_reply("SET", NIL);
     fake.set_reply("EVALSHA", FakeReply::Bytes(b"-WRONGTYPE not a string\r\n"));
@@ -62,7 +62,7 @@ async fn acquire_outcome_is_unknown_if_holder_cannot_be_read(adapter: Adapter) {
 
 each_adapter!(noscript_after_reload_is_an_error);
 async fn noscript_after_reload_is_an_error(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let (fake, node) = connect(adapter, &server).await;
     server.flush_scripts().unwrap();
     let before = server.calls("evalsha").unwrap();
@@ -80,7 +80,7 @@ async fn noscript_after_reload_is_an_error(adapter: Adapter) {
 
 each_adapter!(wrong_reply_type_is_a_protocol_error);
 async fn wrong_reply_type_is_a_protocol_error(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     for reply in [":1\r\n", "$3\r\nyes\r\n", "*1\r\n:1\r\n"] {
         let (fake, node) = connect(adapter, &server).await;
         fake.set_reply("SET", FakeReply::Bytes(reply.as_bytes()));
@@ -114,7 +114,7 @@ async fn incremented_request_id_is_a_mismatched_reply(adapter: Adapter) {
 /// Renews a lock, then asserts that neither a renewal nor a release accepts the reply that
 /// `make_reply` builds from the first renewal's request ID.
 async fn assert_mismatched(adapter: Adapter, make_reply: fn(u64) -> String) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let (fake, node) = connect(adapter, &server).await;
     let name = resource("r");
     let mine = token("mine");
@@ -138,7 +138,7 @@ fn bulk_string(value: impl ToString) -> String {
 
 each_adapter!(incomplete_fenced_acquire_reply_is_a_protocol_error);
 async fn incomplete_fenced_acquire_reply_is_a_protocol_error(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let name = resource("r");
     let mine = token("mine");
     for reply in [

@@ -23,7 +23,7 @@ use crate::support::{
 
 each_adapter!(resp3 subscriptions_close_when_server_dies);
 async fn subscriptions_close_when_server_dies(adapter: Adapter) {
-    let mut server = Server::start().unwrap();
+    let mut server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let mut subscriptions = [
         subscribe(&node, "a").await.unwrap(),
@@ -48,7 +48,7 @@ async fn subscriptions_close_when_server_dies(adapter: Adapter) {
 
 each_adapter!(resp3 pubsub_disconnect_closes_subscriptions_without_affecting_locks);
 async fn pubsub_disconnect_closes_subscriptions_without_affecting_locks(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     for _ in 0..10 {
         let mut notifications = subscribe(&node, "r").await.unwrap();
@@ -62,7 +62,7 @@ async fn pubsub_disconnect_closes_subscriptions_without_affecting_locks(adapter:
 
 each_adapter!(resp3 subscribing_to_unresponsive_server_times_out);
 async fn subscribing_to_unresponsive_server_times_out(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let timeout = Duration::from_millis(250);
     let node = adapter
         .node(&server)
@@ -79,7 +79,7 @@ async fn subscribing_to_unresponsive_server_times_out(adapter: Adapter) {
 
 each_adapter!(resp3 release_notifies_when_out_of_memory_or_after_script_flush);
 async fn release_notifies_when_out_of_memory_or_after_script_flush(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let mut notifications = subscribe(&node, "r").await.unwrap();
     let name = resource("r");
@@ -106,7 +106,7 @@ async fn assert_transient_subscribe_error(node: &AnyNode) {
 
 each_adapter!(resp3 subscribing_to_busy_server_is_a_transient_error);
 async fn subscribing_to_busy_server_is_a_transient_error(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     server
         .cmd::<()>(&["CONFIG", "SET", "lua-time-limit", "10"])
@@ -130,7 +130,7 @@ each_adapter!(resp3 subscribing_when_out_of_memory_is_a_transient_error);
 /// The server accepts `SUBSCRIBE` but can't store the subscriber flag, without which a release
 /// might not notify the subscriber.
 async fn subscribing_when_out_of_memory_is_a_transient_error(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     server.fill_memory().unwrap();
     assert_transient_subscribe_error(&node).await;
@@ -140,7 +140,7 @@ async fn subscribing_when_out_of_memory_is_a_transient_error(adapter: Adapter) {
 
 each_adapter!(resp3 subscribing_at_maxclients_is_a_transient_error);
 async fn subscribing_at_maxclients_is_a_transient_error(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let mut client = BufReader::new(TcpStream::connect(("127.0.0.1", server.port())).unwrap());
     let mut limit_clients = |limit| {
@@ -174,7 +174,7 @@ async fn subscribing_to_loading_server_is_not_a_permanent_error(adapter: Adapter
 
 each_adapter!(resp3 subscribing_to_dead_server_is_an_error);
 async fn subscribing_to_dead_server_is_an_error(adapter: Adapter) {
-    let mut server = Server::start().unwrap();
+    let mut server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     server.kill();
     let error = subscribe(&node, "r").await.err().unwrap();
@@ -184,7 +184,7 @@ async fn subscribing_to_dead_server_is_an_error(adapter: Adapter) {
 
 each_adapter!(resp3 subscriptions_close_when_server_is_unresponsive);
 async fn subscriptions_close_when_server_is_unresponsive(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let timeout = Duration::from_millis(250);
     let node = adapter
         .node(&server)

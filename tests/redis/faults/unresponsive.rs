@@ -62,7 +62,7 @@ fn request_succeeds_after_disconnect_while_runtime_is_not_running(adapter: Adapt
 
 each_adapter!(dead_connection_is_replaced_if_reconnect_succeeds);
 async fn dead_connection_is_replaced_if_reconnect_succeeds(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = adapter.open(&proxy.url()).response_timeout(SHORT);
     assert_eventually(TEST_TIMEOUT, || grants_lock(&node)).await;
@@ -85,7 +85,7 @@ async fn dead_connection_is_replaced_if_reconnect_succeeds(adapter: Adapter) {
 
 each_adapter!(requests_to_unresponsive_server_fail_fast);
 async fn requests_to_unresponsive_server_fail_fast(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter
         .node(&server)
         .response_timeout(SHORT)
@@ -105,7 +105,7 @@ async fn requests_to_unresponsive_server_fail_fast(adapter: Adapter) {
 
 each_adapter!(timed_out_requests_execute_once_and_in_order);
 async fn timed_out_requests_execute_once_and_in_order(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter
         .node(&server)
         .response_timeout(Duration::from_millis(100));
@@ -152,7 +152,7 @@ each_adapter!(connection_survives_long_server_hang);
 /// The node keeps its connection while the server hangs, because commands on a new connection could
 /// overtake those on the old one.
 async fn connection_survives_long_server_hang(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter
         .node(&server)
         .response_timeout(Duration::from_millis(100));

@@ -30,7 +30,7 @@ async fn send_and_drop(node: &FredNode, name: &str) {
 
 #[tokio::test]
 async fn cancelled_command_is_not_resent_after_restart() {
-    let mut server = Server::start().unwrap();
+    let mut server = Server::start_settled().unwrap();
     let node = node(&server);
     assert!(grants_lock(&node).await);
     server.suspend();
@@ -50,7 +50,7 @@ async fn cancelled_command_is_not_resent_after_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn command_with_lost_reply_executes_once() {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = open(&proxy.url());
     assert!(grants_lock(&node).await);

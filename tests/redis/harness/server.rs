@@ -8,7 +8,13 @@ use std::{
     path::PathBuf,
 };
 
-use redlocks_tests::server::{Options, Server};
+use redlock_core::LockNode;
+use redlocks_tests::{
+    Adapter,
+    server::{Options, Server},
+};
+
+use crate::support::{grants_lock, is_paused, resource};
 
 fn get(server: &Server) -> Option<String> {
     server.cmd(&["GET", "key"]).unwrap()
@@ -106,4 +112,16 @@ fn acl_users_keep_their_permissions_after_restart() {
         .start()
         .unwrap_err();
     assert!(error.to_string().contains("no-such-rule"), "{error}");
+}
+
+#[tokio::test]
+async fn settled_servers_are_unused_and_cause_no_pause() {
+    for _ in 0..3 {
+        let server = Server::start_settled().unwrap();
+        assert_eq!(server.keys().unwrap(), [""; 0]);
+        let node = Adapter::REDIS_RS.node(&server);
+        node.inspect(&resource("r")).await.unwrap();
+        assert!(!is_paused(&node));
+        assert!(grants_lock(&node).await);
+    }
 }

@@ -42,7 +42,7 @@ async fn documented_acl_users_can_use_their_locks(adapter: Adapter) {
 #[tokio::test]
 async fn documented_acl_users_can_lock_on_borrowed_connection() {
     assert_documented_users_can_lock(async |url| {
-        let node = Kind::ConnectionManager.open(url, Timeouts::Long, RestartPolicy::Trust);
+        let node = Kind::ConnectionManager.open(url, Timeouts::Long, RestartPolicy::default());
         node.await.unwrap()
     })
     .await;

@@ -14,7 +14,7 @@ use crate::support::{HOUR, exists, list_locks, node_with_acl, pttl, resource, to
 
 each_adapter!(only_locks_are_listed);
 async fn only_locks_are_listed(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     node.acquire(&resource("lock"), &token(b"\xff\0"), ttl(HOUR))
         .await
@@ -57,7 +57,7 @@ async fn only_locks_are_listed(adapter: Adapter) {
 
 each_adapter!(key_without_expiry_is_rejected_and_left_intact);
 async fn key_without_expiry_is_rejected_and_left_intact(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let name = resource("settings");
     let mine = token("mine");
@@ -88,7 +88,7 @@ each_adapter!(replayed_reset_does_not_delete_next_holders_lock);
 /// Replaying a reset leaves the next holder's lock intact. This matters because some client
 /// libraries resend commands after reconnecting.
 async fn replayed_reset_does_not_delete_next_holders_lock(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let name = resource("r");
     node.acquire(&name, &token("first"), ttl(HOUR))
@@ -119,7 +119,7 @@ async fn replayed_reset_does_not_delete_next_holders_lock(adapter: Adapter) {
 
 each_adapter!(reset_works_without_acl_permission_to_publish);
 async fn reset_works_without_acl_permission_to_publish(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let name = resource("r");
     let mine = token("mine");
     let mut notifications = adapter
@@ -148,7 +148,7 @@ async fn reset_works_without_acl_permission_to_publish(adapter: Adapter) {
 
 each_adapter!(documented_acl_allows_list_and_reset);
 async fn documented_acl_allows_list_and_reset(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let lock = [
         "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+info",
     ];
@@ -176,7 +176,7 @@ async fn documented_acl_allows_list_and_reset(adapter: Adapter) {
 
 each_adapter!(oversized_token_is_a_permanent_error);
 async fn oversized_token_is_a_permanent_error(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let long = token("x".repeat(1025));
     let vote = node.acquire(&resource("r"), &long, ttl(HOUR)).await;
@@ -187,7 +187,7 @@ async fn oversized_token_is_a_permanent_error(adapter: Adapter) {
 
 each_adapter!(sparse_listing_scans_a_bounded_number_of_keys_per_page);
 async fn sparse_listing_scans_a_bounded_number_of_keys_per_page(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let fill = "for key = 1, 20000 do redis.call('SET', key, 'v', 'PX', 3600000) end";
     server.cmd::<()>(&["EVAL", fill, "0"]).unwrap();
@@ -206,7 +206,7 @@ async fn sparse_listing_scans_a_bounded_number_of_keys_per_page(adapter: Adapter
 
 each_adapter!(invalid_cursor_is_rejected);
 async fn invalid_cursor_is_rejected(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let cursor = redlock_core::Cursor::new(*b"x 1");
     let error = node.list("", Some(&cursor)).await.unwrap_err();
@@ -222,7 +222,7 @@ async fn invalid_cursor_is_rejected(adapter: Adapter) {
 
 each_adapter!(listing_fails_if_scan_never_terminates);
 async fn listing_fails_if_scan_never_terminates(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let fake = FakeServer::start(&server).unwrap();
     let node = adapter.open(&fake.url());
     node.inspect(&resource("r")).await.unwrap();

@@ -12,7 +12,7 @@ use crate::support::{HOUR, assert_eventually, grants_lock, poll_and_drop, resour
 
 each_adapter!(requests_are_cancel_safe_at_every_poll);
 async fn requests_are_cancel_safe_at_every_poll(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     assert_cancel_safe(&node, || ()).await;
     assert_eq!(server.connections().unwrap().len(), 1);
@@ -20,7 +20,7 @@ async fn requests_are_cancel_safe_at_every_poll(adapter: Adapter) {
 
 each_adapter!(request_cancelled_while_connecting_does_not_block_others);
 async fn request_cancelled_while_connecting_does_not_block_others(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     for polls in 0..5 {
         let node = adapter.node(&server);
         let name = resource("r");
@@ -38,7 +38,7 @@ async fn request_cancelled_while_connecting_does_not_block_others(adapter: Adapt
 
 each_adapter!(dropping_node_closes_connection_to_unresponsive_server);
 async fn dropping_node_closes_connection_to_unresponsive_server(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     assert!(grants_lock(&node).await);
     assert_eq!(server.connections().unwrap().len(), 1);
@@ -81,7 +81,7 @@ async fn assert_cancel_safe(node: &dyn LockNode, check: impl Fn()) {
 
 each_adapter!(dropping_last_clone_stops_tasks_and_closes_connections);
 async fn dropping_last_clone_stops_tasks_and_closes_connections(adapter: Adapter) {
-    let mut server = Server::start().unwrap();
+    let mut server = Server::start_settled().unwrap();
     let tasks = || Handle::current().metrics().num_alive_tasks();
     assert_eq!(tasks(), 0);
     for round in 0..6 {

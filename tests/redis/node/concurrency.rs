@@ -64,7 +64,7 @@ async fn connected(node: AnyNode) -> AnyNode {
 each_adapter!(each_request_is_a_separate_command);
 /// Requests are never merged, because a sharding proxy routes each command by a single key.
 async fn each_request_is_a_separate_command(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = connected(adapter.node(&server)).await;
     assert_eq!(count_scripts_per_burst(&node, &server).await, BURST_SIZE);
     assert_eq!(server.calls("publish").unwrap(), 0);
@@ -72,7 +72,7 @@ async fn each_request_is_a_separate_command(adapter: Adapter) {
 
 each_adapter!(flushed_script_is_reloaded);
 async fn flushed_script_is_reloaded(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = connected(adapter.node(&server)).await;
     server.cmd::<()>(&["SCRIPT", "FLUSH"]).unwrap();
     assert_all_granted(&node, acquire()).await;
@@ -82,7 +82,7 @@ async fn flushed_script_is_reloaded(adapter: Adapter) {
 
 each_adapter!(only_one_concurrent_release_of_a_lock_succeeds);
 async fn only_one_concurrent_release_of_a_lock_succeeds(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     assert_all_granted(&node, acquire()).await;
     let names = ["r0", "r1", "r2", "r2", "r2"].map(resource);
@@ -94,7 +94,7 @@ async fn only_one_concurrent_release_of_a_lock_succeeds(adapter: Adapter) {
 
 each_adapter!(acl_denial_fails_only_the_affected_request);
 async fn acl_denial_fails_only_the_affected_request(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     // Allow every resource in the burst except `r9`.
     let rules = ["+@all", "resetkeys", "~redlocks:*", "~r??", "~r[0-8]"];
     let node = connected(node_with_acl(adapter, &server, &rules)).await;
@@ -107,7 +107,7 @@ async fn acl_denial_fails_only_the_affected_request(adapter: Adapter) {
 
 each_adapter!(concurrent_release_notifies_its_subscriber);
 async fn concurrent_release_notifies_its_subscriber(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let mut notifications = node.subscribe_to(&resource("r20"), None).await.unwrap();
     assert_eq!(count_scripts_per_burst(&node, &server).await, BURST_SIZE);
@@ -124,7 +124,7 @@ async fn concurrent_release_notifies_its_subscriber(adapter: Adapter) {
 
 each_adapter!(concurrent_release_reserves_lock_for_its_waiter);
 async fn concurrent_release_reserves_lock_for_its_waiter(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     assert_all_granted(&node, acquire()).await;
     let ticket = Ticket::after(1, 0, TEST_TIMEOUT);
@@ -137,7 +137,7 @@ async fn concurrent_release_reserves_lock_for_its_waiter(adapter: Adapter) {
 
 each_adapter!(concurrent_grants_require_replication);
 async fn concurrent_grants_require_replication(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let durability = Durability::replicated(1, Duration::from_millis(1));
     let node = connected(adapter.node(&server).durable(durability).unwrap()).await;
     for vote in burst(&node, acquire()).await {
@@ -148,7 +148,7 @@ async fn concurrent_grants_require_replication(adapter: Adapter) {
 each_adapter!(read_only_or_out_of_memory_server_fails_every_acquire);
 async fn read_only_or_out_of_memory_server_fails_every_acquire(adapter: Adapter) {
     for fault in [Server::make_read_only, Server::fill_memory] {
-        let server = Server::start().unwrap();
+        let server = Server::start_settled().unwrap();
         let node = connected(adapter.node(&server)).await;
         fault(&server).unwrap();
         assert!(burst(&node, acquire()).await.iter().all(Result::is_err));
@@ -160,7 +160,7 @@ each_adapter!(
     node_reconnects_when_connection_dies_under_load
 );
 async fn node_reconnects_when_connection_dies_under_load(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = adapter.open(&proxy.url());
     let node = connected(node.response_timeout(Duration::from_secs(2))).await;
@@ -174,7 +174,7 @@ async fn node_reconnects_when_connection_dies_under_load(adapter: Adapter) {
 
 each_adapter!(concurrent_requests_receive_their_own_replies);
 async fn concurrent_requests_receive_their_own_replies(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let names: Vec<_> = (0..300)
         .map(|index| resource(&format!("r{index}")))
@@ -225,7 +225,7 @@ async fn concurrent_requests_receive_their_own_replies(adapter: Adapter) {
 
 each_adapter!(cancelled_acquire_is_not_overtaken_by_its_release);
 async fn cancelled_acquire_is_not_overtaken_by_its_release(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     node.check().await.unwrap();
     let names: Vec<_> = (0..200)
@@ -251,13 +251,13 @@ async fn cancelled_acquire_is_not_overtaken_by_its_release(adapter: Adapter) {
 
 each_adapter!(unpolled_requests_do_not_block_the_connection);
 async fn unpolled_requests_do_not_block_the_connection(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     assert_unpolled_requests_do_not_block(&adapter.node(&server)).await;
 }
 
 each_adapter!(all_requests_fail_when_the_server_dies);
 async fn all_requests_fail_when_the_server_dies(adapter: Adapter) {
-    let mut server = Server::start().unwrap();
+    let mut server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     node.check().await.unwrap();
     server.suspend();
@@ -290,7 +290,7 @@ each_adapter!(
     worker_threads = 2
 );
 async fn requests_and_replies_stay_ordered_under_load(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let tasks = (0..64).map(|index| {
         let node = node.clone();

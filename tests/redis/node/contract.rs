@@ -35,7 +35,7 @@ fn remaining_ttl(vote: Vote) -> Option<Duration> {
 
 each_adapter!(resp3 refusal_reports_remaining_ttl);
 async fn refusal_reports_remaining_ttl(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let name = resource("r");
     node.acquire(&name, &token("theirs"), ttl(HOUR))
@@ -64,7 +64,7 @@ each_adapter!(resp3 token_is_not_mistaken_for_pubsub_message);
 /// The tokens `subscribe` and `message` work like any other, even though `fred` mistakes a
 /// three-element array starting with either word for a pub/sub message.
 async fn token_is_not_mistaken_for_pubsub_message(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     for word in ["subscribe", "message"] {
         let name = resource(word);
@@ -78,7 +78,7 @@ async fn token_is_not_mistaken_for_pubsub_message(adapter: Adapter) {
 
 each_adapter!(resp3 key_of_wrong_type_is_rejected_and_left_intact);
 async fn key_of_wrong_type_is_rejected_and_left_intact(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let mine = token("mine");
     server.cmd::<()>(&["RPUSH", "list", "mine"]).unwrap();
@@ -112,7 +112,7 @@ async fn key_of_wrong_type_is_rejected_and_left_intact(adapter: Adapter) {
 
 each_adapter!(resp3 exactly_one_concurrent_acquire_is_granted);
 async fn exactly_one_concurrent_acquire_is_granted(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let name = resource("r");
     let tasks = (0..200).map(|number| {
@@ -138,7 +138,7 @@ async fn exactly_one_concurrent_acquire_is_granted(adapter: Adapter) {
 
 each_adapter!(resp3 flushed_script_is_reloaded_once);
 async fn flushed_script_is_reloaded_once(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let name = resource("r");
     let mine = token("mine");
@@ -160,7 +160,7 @@ async fn flushed_script_is_reloaded_once(adapter: Adapter) {
 
 each_adapter!(resp3 requests_survive_script_flushes_under_load, flavor = "multi_thread", worker_threads = 2);
 async fn requests_survive_script_flushes_under_load(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let workers = (0..16).map(|number| {
         let node = node.clone();
@@ -203,7 +203,10 @@ async fn requests_survive_script_flushes_under_load(adapter: Adapter) {
 
 each_adapter!(resp3 server_id_does_not_depend_on_host_name);
 async fn server_id_does_not_depend_on_host_name(adapter: Adapter) {
-    let servers = [Server::start().unwrap(), Server::start().unwrap()];
+    let servers = [
+        Server::start_settled().unwrap(),
+        Server::start_settled().unwrap(),
+    ];
     let by_address = adapter.node(&servers[0]);
     assert_eq!(
         by_address.info().server_id(),
@@ -223,7 +226,7 @@ async fn server_id_does_not_depend_on_host_name(adapter: Adapter) {
 
 each_adapter!(resp3 acquire_is_one_set_with_ttl_rounded_up_to_millis);
 async fn acquire_is_one_set_with_ttl_rounded_up_to_millis(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     node.check().await.unwrap();
     server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
@@ -253,7 +256,7 @@ async fn acquire_is_one_set_with_ttl_rounded_up_to_millis(adapter: Adapter) {
 
 each_adapter!(resp3 url_selects_resp_version);
 async fn url_selects_resp_version(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     assert!(grants_lock(&node).await);
     let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();
@@ -275,7 +278,7 @@ async fn url_selects_resp_version(adapter: Adapter) {
 
 each_adapter!(timeouts_accept_duration_max);
 async fn timeouts_accept_duration_max(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.try_open(&server.url()).unwrap();
     let node = node
         .connect_timeout(Duration::MAX)

@@ -24,8 +24,8 @@ fn durable(adapter: Adapter, server: &Server, replicas: u32) -> AnyNode {
 
 each_adapter!(grant_waits_for_replication);
 async fn grant_waits_for_replication(adapter: Adapter) {
-    let master = Server::start().unwrap();
-    let replica = Server::start().unwrap();
+    let master = Server::start_settled().unwrap();
+    let replica = Server::start_settled().unwrap();
     replica.replicate(&master).unwrap();
     let node = adapter
         .node(&master)
@@ -70,8 +70,8 @@ async fn grant_waits_for_replication(adapter: Adapter) {
 
 each_adapter!(replication_timeout_is_an_error);
 async fn replication_timeout_is_an_error(adapter: Adapter) {
-    let master = Server::start().unwrap();
-    let replica = Server::start().unwrap();
+    let master = Server::start_settled().unwrap();
+    let replica = Server::start_settled().unwrap();
     replica.replicate(&master).unwrap();
     let name = resource("r");
     let mine = token("mine");
@@ -100,7 +100,7 @@ async fn replication_timeout_is_an_error(adapter: Adapter) {
 
 each_adapter!(refusal_does_not_require_replication);
 async fn refusal_does_not_require_replication(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let name = resource("r");
     adapter
         .node(&server)

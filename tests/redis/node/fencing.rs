@@ -42,7 +42,7 @@ fn now_micros() -> u64 {
 
 each_adapter!(first_fenced_grant_seeds_counter_from_clock);
 async fn first_fenced_grant_seeds_counter_from_clock(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let name = resource("r");
     let plain = token("plain");
@@ -69,7 +69,7 @@ async fn first_fenced_grant_seeds_counter_from_clock(adapter: Adapter) {
 
 each_adapter!(fenced_acquire_is_one_command);
 async fn fenced_acquire_is_one_command(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let theirs = granted_fence(acquire_fenced(&node, "theirs", Fence::default()).await);
     let loaded = server.calls("eval").unwrap();
@@ -107,7 +107,7 @@ async fn fenced_acquire_is_one_command(adapter: Adapter) {
 
 each_adapter!(exhausted_fencing_counter_rejects_acquire);
 async fn exhausted_fencing_counter_rejects_acquire(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let max = Fence::MAX.get();
     server
@@ -145,7 +145,7 @@ async fn exhausted_fencing_counter_rejects_acquire(adapter: Adapter) {
 
 each_adapter!(fencing_counter_ttl_includes_retention_period);
 async fn fencing_counter_ttl_includes_retention_period(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let week = 7 * 24 * 3600 * 1000;
     let default_node = adapter.node(&server);
     acquire_fenced(&default_node, "a", Fence::default()).await;
@@ -163,7 +163,7 @@ async fn fencing_counter_ttl_includes_retention_period(adapter: Adapter) {
 
 each_adapter!(malformed_counter_or_lock_is_rejected_without_writes);
 async fn malformed_counter_or_lock_is_rejected_without_writes(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let name = resource("r");
     let acquire_error = async || {
@@ -193,7 +193,7 @@ async fn malformed_counter_or_lock_is_rejected_without_writes(adapter: Adapter) 
 
 each_adapter!(fenced_acquire_fails_when_out_of_memory);
 async fn fenced_acquire_fails_when_out_of_memory(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     acquire_fenced(&node, "a", Fence::default()).await;
     server.fill_memory().unwrap();

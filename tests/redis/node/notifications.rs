@@ -27,7 +27,7 @@ each_adapter!(resp3 failed_release_sends_no_notification);
 /// A failed release notifies no one, whether the key has the wrong type or the user isn't allowed
 /// to delete it.
 async fn failed_release_sends_no_notification(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let holder = node_with_acl(adapter, &server, &["+@all", "allchannels"]);
     let waiter = adapter.node(&server);
     let names = ["a", "b"].map(resource);
@@ -73,7 +73,7 @@ async fn failed_release_sends_no_notification(adapter: Adapter) {
 
 each_adapter!(resp3 names_with_special_characters_get_separate_notifications);
 async fn names_with_special_characters_get_separate_notifications(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let names = [
         "r", "*", "?", "[r]", "{r}", "{r}s", "r}s{", "}", "{}", "{", "\\*", "r\r\n", "ä", ":{r}",
@@ -102,7 +102,7 @@ async fn names_with_special_characters_get_separate_notifications(adapter: Adapt
 
 each_adapter!(resp3 subscribers_share_one_connection);
 async fn subscribers_share_one_connection(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     assert!(grants_lock(&node).await);
     assert_eq!(subscribed_connections(&server), 0);
@@ -137,7 +137,7 @@ async fn subscribers_share_one_connection(adapter: Adapter) {
 
 each_adapter!(resp3 release_works_without_acl_permission_to_publish);
 async fn release_works_without_acl_permission_to_publish(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let needed = [
         "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+info",
     ];
@@ -163,7 +163,7 @@ async fn release_works_without_acl_permission_to_publish(adapter: Adapter) {
 
 each_adapter!(resp3 documented_acl_allows_notifications);
 async fn documented_acl_allows_notifications(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let rules = [
         "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+info", "+ping",
     ];
@@ -186,7 +186,7 @@ async fn documented_acl_allows_notifications(adapter: Adapter) {
 
 each_adapter!(resp3 slow_subscriber_drops_old_notifications_without_blocking_others);
 async fn slow_subscriber_drops_old_notifications_without_blocking_others(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let mut slow = subscribe(&node, "r").await.unwrap();
     let mut end = subscribe(&node, "end").await.unwrap();
@@ -211,7 +211,7 @@ async fn slow_subscriber_drops_old_notifications_without_blocking_others(adapter
 
 each_adapter!(resp3 subscribe_is_cancel_safe_at_every_poll);
 async fn subscribe_is_cancel_safe_at_every_poll(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     for polls in 0..10_000 {
         let is_done = poll_and_drop(subscribe(&node, "r"), polls).await;
@@ -230,7 +230,7 @@ async fn subscribe_is_cancel_safe_at_every_poll(adapter: Adapter) {
 
 each_adapter!(sync resp3 resubscribing_works_after_owning_runtime_shuts_down);
 fn resubscribing_works_after_owning_runtime_shuts_down(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let build = || {
         Builder::new_multi_thread()
@@ -259,7 +259,7 @@ fn resubscribing_works_after_owning_runtime_shuts_down(adapter: Adapter) {
 
 each_adapter!(resp3 no_notification_is_lost_under_subscriber_churn, flavor = "multi_thread", worker_threads = 2);
 async fn no_notification_is_lost_under_subscriber_churn(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let names: HashSet<_> = (0..4).map(|number| format!("r{number}")).collect();
     let subscriber = |name: String| {
@@ -287,7 +287,7 @@ async fn no_notification_is_lost_under_subscriber_churn(adapter: Adapter) {
 
 each_adapter!(resp3 acl_denying_unsubscribe_does_not_affect_other_subscriptions);
 async fn acl_denying_unsubscribe_does_not_affect_other_subscriptions(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = node_with_acl(adapter, &server, &["+@all", "-unsubscribe", "allchannels"]);
     let mut remaining = subscribe(&node, "stays").await.unwrap();
     drop(subscribe(&node, "leaves").await.unwrap());
@@ -318,7 +318,7 @@ each_adapter!(
 );
 async fn subscription_renews_its_flag_and_closes_if_renewal_fails(adapter: Adapter) {
     const FLAG: &str = "redlocks:queue:{r}#redlocks:watched";
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let stream = node.subscribe_to(&resource("r"), None).await.unwrap();
     assert!(server.cmd::<bool>(&["DEL", FLAG]).unwrap());
@@ -336,7 +336,7 @@ each_adapter!(
     subscriber_flag_expires_after_drop
 );
 async fn subscriber_flag_expires_after_drop(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let keys = || server.cmd::<u64>(&["DBSIZE"]).unwrap();
     let stream = node.subscribe_to(&resource("r"), None).await.unwrap();

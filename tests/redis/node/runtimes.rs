@@ -16,7 +16,7 @@ fn runtime() -> Runtime {
 
 each_adapter!(sync node_reconnects_after_runtime_shutdown);
 fn node_reconnects_after_runtime_shutdown(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     for _ in 0..3 {
         assert!(
@@ -28,7 +28,7 @@ fn node_reconnects_after_runtime_shutdown(adapter: Adapter) {
 
 each_adapter!(sync concurrent_runtimes_share_one_connection);
 fn concurrent_runtimes_share_one_connection(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let build = |_| {
         Builder::new_multi_thread()
@@ -59,7 +59,7 @@ fn concurrent_runtimes_share_one_connection(adapter: Adapter) {
 
 each_adapter!(sync requests_fail_outside_a_runtime);
 fn requests_fail_outside_a_runtime(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let new = adapter.node(&server);
     let used = adapter.node(&server);
     assert!(runtime().block_on(grants_lock(&used)));
@@ -73,7 +73,7 @@ fn requests_fail_outside_a_runtime(adapter: Adapter) {
 
 each_adapter!(sync runtime_shutdown_while_connecting_does_not_block_other_runtimes);
 fn runtime_shutdown_while_connecting_does_not_block_other_runtimes(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter.node(&server);
     let first = runtime();
     let abandoned = node.clone();
@@ -86,7 +86,7 @@ fn runtime_shutdown_while_connecting_does_not_block_other_runtimes(adapter: Adap
 
 each_adapter!(sync request_fails_if_connecting_runtime_is_not_running);
 fn request_fails_if_connecting_runtime_is_not_running(adapter: Adapter) {
-    let server = Server::start().unwrap();
+    let server = Server::start_settled().unwrap();
     let node = adapter
         .node(&server)
         .connect_timeout(Duration::from_millis(100));

@@ -354,7 +354,10 @@ async fn quarantine_after_failover_waits_for_lost_locks_to_expire(adapter: Adapt
         .unwrap();
     let max_ttl = ttl(5_000);
     let policy = RestartPolicy::Quarantine { max_ttl };
-    let trusting = adapter.sentinel(&deployment);
+    let trusting = adapter
+        .sentinel(&deployment)
+        .restart_policy(RestartPolicy::Trust)
+        .unwrap();
     let quarantining = adapter
         .sentinel(&deployment)
         .restart_policy(policy)

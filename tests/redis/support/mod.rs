@@ -1,5 +1,6 @@
 //! Helpers for tests that send requests directly to a node and inspect its Redis server.
 
+pub(crate) mod clock;
 pub(crate) mod cluster;
 pub(crate) mod notifications;
 
@@ -27,6 +28,10 @@ pub(crate) fn resource(name: &str) -> Resource {
 
 pub(crate) fn reports_eviction(node: &impl LockNode) -> bool {
     node.info().risks().any(|(kind, _)| kind == "eviction")
+}
+
+pub(crate) fn is_paused(node: &dyn LockNode) -> bool {
+    format!("{:?}", node.info()).contains("just started")
 }
 
 pub(crate) fn token(bytes: impl AsRef<[u8]>) -> Token {

@@ -5,7 +5,7 @@ use std::{env, fmt, path::PathBuf};
 use super::{Server, ServerError};
 
 /// Options for starting a [`Server`].
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Options {
     pub(super) binary: String,
     pub(super) password: Option<String>,
@@ -19,7 +19,7 @@ pub struct Options {
 }
 
 /// An ACL user other than the default user.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct AclUser {
     pub(super) name: String,
     pub(super) password: String,
