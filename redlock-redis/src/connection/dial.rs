@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::{StreamExt, future::select, stream::FuturesUnordered};
 use tokio::{
     net::{TcpStream, lookup_host},
-    time::{Instant, timeout},
+    time::timeout,
 };
 
 use super::config::Config;
@@ -30,9 +30,13 @@ pub(super) async fn dial<C: Connection>(
         return connect().await;
     };
     let was_silent = async {
-        let started = Instant::now();
-        repeat_until_done(interval, || probe(&host, port)).await;
-        started.elapsed() >= interval
+        let mut probes = 0;
+        let start = || {
+            probes += 1;
+            probe(&host, port)
+        };
+        repeat_until_done(interval, start).await;
+        probes > 1
     };
     // Don't wait for the probe, because the client library may reach the server in another way.
     let mut first = connect();
@@ -44,7 +48,10 @@ pub(super) async fn dial<C: Connection>(
 }
 
 /// Starts another attempt after each `interval`, and returns the output of the first to complete.
-async fn repeat_until_done<F: Future>(interval: Duration, start: impl Fn() -> F) -> F::Output {
+async fn repeat_until_done<F: Future>(
+    interval: Duration,
+    mut start: impl FnMut() -> F,
+) -> F::Output {
     let mut attempts = FuturesUnordered::new();
     loop {
         attempts.push(start());

@@ -151,10 +151,43 @@ async fn restart_of_one_of_three_nodes_delays_nothing_and_loses_nothing() {
     assert_eq!(restarted.elapsed().as_millis(), 0);
     sleep(10 * MS).await;
     assert!(held.is_valid());
-    // As on Redis, the paused node gets its keys once the head start is over.
-    assert_eq!(nodes.memory(0).keys().len(), 0);
+    // As on Redis, only the restore goes ahead of the pause.
+    let keys = nodes.memory(0).keys();
+    assert!(keys.iter().map(|key| &key.token).eq([held.token()]));
     sleep(RestartPolicy::HEAD_START).await;
     assert_eq!(nodes.memory(0).keys().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_lock_survives_a_restart_while_another_node_hangs() {
+    let nodes = Nodes::new(3);
+    let guard = with_defaults(&nodes).lock("r").ttl(SECOND).await.unwrap();
+    sleep(100 * MS).await;
+    nodes.memory(1).hang();
+    restart_empty(&nodes, 0);
+    sleep(5 * SECOND).await;
+    guard.check().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_restart_check_gives_up_early_on_a_silent_node() {
+    let nodes = Nodes::new(3);
+    let guard = with_defaults(&nodes).lock("r").await.unwrap();
+    sleep(SECOND).await;
+    let is_restored = || !nodes.memory(0).keys().is_empty();
+    nodes.memory(1).hang();
+    nodes.memory(0).evict(guard.resource());
+    // The first renewal starts after 3 to 3.4 seconds, and waits for the node timeout.
+    sleep(3500 * MS).await;
+    assert!(!is_restored());
+    sleep(2 * SECOND).await;
+    assert!(is_restored());
+
+    restart_empty(&nodes, 0);
+    sleep(240 * MS).await;
+    assert!(!is_restored());
+    sleep(20 * MS).await;
+    assert!(is_restored());
 }
 
 #[tokio::test(start_paused = true)]

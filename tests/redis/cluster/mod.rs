@@ -8,4 +8,5 @@ mod node;
 mod notifications;
 mod redis_rs;
 mod resharding;
+mod restarts;
 mod urls;

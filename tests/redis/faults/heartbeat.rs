@@ -33,7 +33,7 @@ use tokio::{
 use super::head_start::{client, wait_for_check};
 use crate::support::clock::{outlast_heartbeat, single_threaded_client, with_paced_clock};
 
-/// Routes each command to a shard by its key, as Envoy does. The first shard answers `INFO`. While a
+/// Routes each command to a shard by its key, without calling itself a cluster. The first shard answers `INFO`. While a
 /// shard is down, its commands get an error reply.
 #[derive(Clone)]
 struct Gateway(Arc<[Shard]>);
@@ -113,7 +113,7 @@ impl Observer for RestartLog {
     }
 }
 
-fn has_detected_restart(node: &dyn LockNode) -> bool {
+pub(super) fn has_detected_restart(node: &dyn LockNode) -> bool {
     node.restarts().unwrap().next().now_or_never().is_some()
 }
 
@@ -315,7 +315,14 @@ async fn holder_only_redials_an_unresponsive_server_without_tls(adapter: Adapter
         let listener = TcpListener::bind(("127.0.0.1", server.port()))
             .await
             .unwrap();
-        let _first = timeout(LONG, listener.accept()).await.unwrap().unwrap();
-        assert_eq!(timeout(wait, listener.accept()).await.is_ok(), redials);
+        // A bare TCP probe closes without sending anything, so it costs no handshake.
+        let next_attempt = async || loop {
+            let (stream, _) = listener.accept().await.unwrap();
+            if stream.peek(&mut [0]).await.is_ok_and(|count| count > 0) {
+                return stream;
+            }
+        };
+        let _first = timeout(LONG, next_attempt()).await.unwrap();
+        assert_eq!(timeout(wait, next_attempt()).await.is_ok(), redials);
     }
 }

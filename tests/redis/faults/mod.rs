@@ -10,6 +10,7 @@
 //! If every kind of connection must recover from the fault, add it to `redlocks_tests::outages`.
 
 mod advice;
+mod envoy;
 mod eviction;
 mod head_start;
 mod heartbeat;
@@ -23,3 +24,4 @@ mod restarts;
 mod subscriptions;
 mod unresponsive;
 mod unsafe_servers;
+mod vanished_address;

@@ -103,6 +103,24 @@ async fn requests_to_unresponsive_server_fail_fast(adapter: Adapter) {
     assert_eventually(RECOVERY_TIMEOUT, || grants_lock(&node)).await;
 }
 
+each_adapter!(release_is_sent_to_an_unresponsive_server);
+/// A process may exit before the server resumes, and then has no chance to retry.
+async fn release_is_sent_to_an_unresponsive_server(adapter: Adapter) {
+    let server = Server::start_settled().unwrap();
+    let node = adapter.node(&server).response_timeout(SHORT);
+    let name = resource("r");
+    let mine = token("mine");
+    let is_granted = async || node.acquire(&name, &mine, ttl(HOUR)).await.is_ok();
+    assert_eventually(TEST_TIMEOUT, is_granted).await;
+    server.suspend();
+    let is_unresponsive =
+        async || node.inspect(&name).await.unwrap_err().kind() == FailureKind::Unreachable;
+    assert_eventually(TEST_TIMEOUT, is_unresponsive).await;
+    node.release(&name, &mine).await.unwrap_err();
+    server.resume();
+    assert_eventually(TEST_TIMEOUT, async || !exists(&server, "r")).await;
+}
+
 each_adapter!(timed_out_requests_execute_once_and_in_order);
 async fn timed_out_requests_execute_once_and_in_order(adapter: Adapter) {
     let server = Server::start_settled().unwrap();

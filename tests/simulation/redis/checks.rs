@@ -241,7 +241,8 @@ impl World {
         let is_blind = |server: usize| {
             let has_id = self.servers[server].id != 0;
             let contact = record.contacts.get(&server).filter(|_| has_id);
-            let span = record.started_at..contact.copied().unwrap_or(self.now());
+            // A handshake may take another round trip after its first.
+            let span = record.started_at..contact.map_or(self.now(), |at| *at + SECOND / 5);
             self.history.outage(record.host, server, &span).is_some()
                 || self.history.had(Condition::DeniesInfo(server), &span)
         };
@@ -253,7 +254,13 @@ impl World {
     pub(super) fn on_restart_warning(&mut self, host: usize) {
         self.recorder().saw("restart warning");
         // Without an ID, a client can't tell a failed connection from a restart.
-        if self.history.replacements.is_empty() && self.servers[0].id != 0 {
+        let span = Duration::ZERO..self.now();
+        let is_blind = |server: usize| {
+            let was_denied = self.history.had(Condition::DeniesInfo(server), &span);
+            let is_anonymous = self.servers[server].id == 0 || was_denied;
+            is_anonymous && self.history.outage(host, server, &span).is_some()
+        };
+        if self.history.replacements.is_empty() && !(0..self.servers.len()).any(is_blind) {
             self.fail(Kind::FalseAlarm, format!("host {host} reported a restart"));
         }
     }

@@ -173,6 +173,18 @@ async fn watched_key_follows_its_slot_to_another_master() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn holders_are_told_once_about_an_unknown_process_and_never_about_a_known_one() {
+    let restarts = Restarts::new(true);
+    let mut detected = restarts.subscribe();
+    meet_cluster(&restarts, [process(1, OLD), process(2, OLD)]);
+    for (process, is_news) in [(2, false), (3, true), (3, false), (1, false), (3, false)] {
+        restarts.on_answer(&key(0), id(process));
+        assert_eq!(detected.has_changed().unwrap(), is_news, "{process}");
+        detected.mark_unchanged();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn cluster_masters_are_paused_and_watched_separately() {
     let restarts = Restarts::new(true);
     meet_cluster(&restarts, [process(1, OLD), process(2, OLD)]);
