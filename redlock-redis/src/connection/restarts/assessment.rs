@@ -44,7 +44,9 @@ pub(super) fn assess(known: &[KnownMaster], server: &ServerInfo, had_outage: boo
     let predecessors = find_predecessors(known, &server.masters);
     // If its address and slots have both changed, a successor looks like an additional master,
     // except that another one has vanished.
-    let has_vanished = predecessors.iter().flatten().count() < known.len();
+    let pairs = server.masters.iter().zip(&predecessors);
+    let survivors = pairs.filter(|(new, old)| old.is_some_and(|old| known[old].may_be(new)));
+    let has_vanished = survivors.count() < known.len();
     let is_any_hung = server
         .identities()
         .any(|it| matches!(it, Identity::Unresponsive));
@@ -58,7 +60,7 @@ pub(super) fn assess(known: &[KnownMaster], server: &ServerInfo, had_outage: boo
         let known_id = previous.and_then(|index| known[index].id);
         let id = master.identity.id().or(known_id);
         let is_successor = match previous {
-            Some(_) => known_id.is_some() && id != known_id,
+            Some(index) => !known[index].may_be(master),
             None => has_vanished,
         };
         // A promoted replica, or a server that took a while to load its data, has been running for
@@ -98,6 +100,14 @@ pub(super) fn assess(known: &[KnownMaster], server: &ServerInfo, had_outage: boo
         });
     }
     assessment
+}
+
+impl KnownMaster {
+    /// Returns `true` unless the two have identified themselves as different processes.
+    fn may_be(&self, master: &MasterInfo) -> bool {
+        let ids = self.id.zip(master.identity.id());
+        ids.is_none_or(|(old, new)| old == new)
+    }
 }
 
 /// Pairs each master with the index of a different known one, if there is any.

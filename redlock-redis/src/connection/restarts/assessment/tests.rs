@@ -105,20 +105,14 @@ fn for_each_change(mut check: impl FnMut(Layout, Layout, Option<(u16, Identity)>
 fn slots_that_pass_to_a_new_process_are_paused_and_checked() {
     for_each_change(|before, after, hidden, outcome| {
         let is_new = |process: &u16| !before.contains(process);
-        let mut vanished = before.iter().filter(|process| !after.contains(process));
-        let successors = after.iter().filter(|process| is_new(process));
-        let Some(successor) = successors.min().filter(|_| vanished.next().is_some()) else {
+        let has_vanished = before.iter().any(|process| !after.contains(process));
+        if !has_vanished || !after.iter().any(is_new) {
             return;
-        };
+        }
         let case = format!("{before:?} to {after:?}, hiding {hidden:?}");
         assert!(outcome.is_checked && outcome.is_reported, "{case}");
-        // Among several new processes, those that take no one's place have been added.
-        let has_one_successor = after.iter().all(|it| it == successor || !is_new(it));
-        for slot in 0..3 {
-            let is_orphaned = !after.contains(&before[slot]);
-            if is_new(&after[slot]) && (is_orphaned || has_one_successor) {
-                assert!(outcome.is_paused[slot], "slot {slot}: {case}");
-            }
+        for (process, is_paused) in after.iter().zip(outcome.is_paused) {
+            assert_eq!(is_paused, is_new(process), "process {process}: {case}");
         }
     });
 }
