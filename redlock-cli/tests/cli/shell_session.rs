@@ -78,6 +78,7 @@ pub(crate) fn assert_steps(steps: &[Step], expect: Expect) {
                 // `redlock` waits only 200 ms for the slowest server.
                 let normalized = output
                     .replace("2/3 nodes", "3/3 nodes")
+                    .replace("\t2/3\t", "\t3/3\t")
                     .replace("2 of 3 nodes", "3 of 3 nodes");
                 let is_expected = |output: &str| matches(output.trim_end(), &expected);
                 assert!(
