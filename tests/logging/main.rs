@@ -7,6 +7,7 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod jobs;
 mod levels;
 mod secrets_in_memory;
 mod secrets_on_servers;

@@ -101,6 +101,28 @@ fn waiting_command_opens_one_postgres_connection() {
     }
 }
 
+/// Crontabs and supervisors depend on these codes.
+#[test]
+fn job_exit_codes_are_stable() {
+    let backend = BackendKind::Redis.start();
+    for (command, code) in [
+        ("run job --once-per=1d -- false", 1),
+        ("run job --once-per=1d -- /missing", 127),
+        ("run job --once-per=0s -- true", 2),
+        ("run job --once-per=1d --min-hold=1s -- true", 2),
+        ("reset job --last-run", 1),
+        ("run job --once-per=1d -- true", 0),
+        ("run job --once-per=1d -- false", 0),
+        ("status job", 1),
+        ("list job", 0),
+        ("reset job --last-run", 0),
+        ("lock job 10m --wait=1m", 0),
+        ("run job --once-per=1d --wait=0s -- true", 75),
+    ] {
+        run(&backend.url(), &Vec::from_iter(command.split(' ')), code);
+    }
+}
+
 /// Starts a job with a one-hour window, and returns it along with the script's stdin.
 fn start(url: &str, options: &[&str], script: &str) -> (RunningCommand, PipeWriter) {
     let (stdin, input) = io::pipe().unwrap();

@@ -1,0 +1,102 @@
+//! Verifies how each way that a scheduled job's call can end is logged and counted, against an
+//! in-memory node in virtual time.
+
+use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
+
+use metrics_util::debugging::{DebugValue, DebuggingRecorder};
+use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind, SimRandom};
+use redlocks::{
+    Error, Redlock,
+    node::{Delivery, FailureKind, Resource},
+    observe::MetricsObserver,
+};
+use redlocks_tests::timeouts::HOUR;
+use tokio::time::{sleep, timeout};
+use tracing::level_filters::LevelFilter;
+
+use crate::levels::log;
+
+/// Alerts match on the level, the message and the outcome.
+#[test]
+fn levels_messages_and_counts_are_stable() {
+    let (lines, counts) = record(end_calls_in_every_way);
+    let mut expected = vec![("INFO", "ran"), ("INFO", "skipped")];
+    expected.extend([("WARN", "failed"); 7]);
+    assert_eq!(lines.len(), expected.len(), "{lines:#?}");
+    for (line, (level, outcome)) in lines.iter().zip(expected) {
+        let start = format!(r#"{level} message=job finished resource="job" outcome="{outcome}""#);
+        assert!(line.starts_with(&start), "{line}");
+    }
+    let expected = [("failed", 7), ("ran", 1), ("skipped", 1)];
+    assert_eq!(counts, expected.map(|(name, n)| (name.into(), n)).into());
+}
+
+/// Makes one call per ending, and names each tick after it.
+async fn end_calls_in_every_way(node: &FaultyNode<MemoryNode>, redlock: &Redlock) {
+    let job = |tick| redlock.once("job", tick, HOUR);
+    let work = async |_| sleep(5 * SECOND).await;
+    assert_eq!(job("done").run(work).await.unwrap(), Some(()));
+    assert_eq!(job("done").run(work).await.unwrap(), None);
+
+    let fail = async |handle| {
+        work(handle).await;
+        Err::<(), _>(anyhow::anyhow!("the application's secret"))
+    };
+    job("error").run(fail).await.unwrap_err();
+
+    let invalid = redlock.once("job", "in\nvalid", Duration::ZERO);
+    assert!(matches!(invalid.run(work).await, Err(Error::Config(_))));
+
+    let running = redlock.lock("job").await.unwrap();
+    let impatient = job("contended").configure_lock(|lock| lock.timeout(Duration::ZERO));
+    assert!(impatient.run(work).await.unwrap_err().is_contended());
+    let dropped = timeout(7 * SECOND, job("dropped").run(work));
+    dropped.await.unwrap_err();
+    let stopped = job("shutdown").run_with_shutdown(sleep(SECOND), work);
+    assert_eq!(stopped.await.unwrap(), None);
+    running.release().await;
+
+    let lose_lock = async |_| {
+        node.inner().evict(&Resource::new("job").unwrap());
+        pending::<()>().await;
+    };
+    let lost = job("lost").run(lose_lock).await;
+    assert!(matches!(lost, Err(Error::Lost { .. })));
+
+    let reject_acquires = async |_| {
+        node.set_rule(|kind, _| match kind {
+            RequestKind::Acquire => Fault::Fail {
+                kind: FailureKind::Misconfigured,
+                delivery: Delivery::Refused,
+            },
+            _ => Fault::None,
+        });
+    };
+    job("unmarked").run(reject_acquires).await.unwrap_err();
+    job("rejected").run(work).await.unwrap_err();
+}
+
+/// Runs a scenario, and returns its jobs' log lines and `redlock_jobs_total` by outcome.
+fn record(
+    scenario: impl AsyncFnOnce(&FaultyNode<MemoryNode>, &Redlock),
+) -> (Vec<String>, BTreeMap<String, u64>) {
+    let recorder = DebuggingRecorder::new();
+    let _installed = metrics::set_default_local_recorder(&recorder);
+    let mut lines = log(LevelFilter::INFO, async |nodes, _| {
+        let node = Arc::new(FaultyNode::new(nodes[0].clone()));
+        let builder = Redlock::builder().node(Arc::clone(&node));
+        let builder = builder.observer(MetricsObserver::new());
+        scenario(&node, &builder.random(SimRandom::new(0)).build().unwrap()).await;
+    });
+    lines.retain(|line| line.contains("message=job "));
+    let mut counts = BTreeMap::new();
+    for (key, _, _, value) in recorder.snapshotter().snapshot().into_vec() {
+        if let ("redlock_jobs_total", DebugValue::Counter(count)) = (key.key().name(), value) {
+            let outcome = key.key().labels().next().unwrap();
+            counts.insert(outcome.value().to_owned(), count);
+        }
+    }
+    (lines, counts)
+}
+
+const SECOND: Duration = Duration::from_secs(1);
