@@ -1,24 +1,22 @@
 //! Completion marks for scheduled jobs.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     time::{Duration, UNIX_EPOCH},
 };
 
 use futures::{StreamExt, future::try_join_all};
 
+use super::invocation::Invocation;
 use crate::{
     acquire::Acquisition,
     client::Lock,
-    events::{EventKind, JobOutcome},
+    events::JobOutcome,
     fanout::{LockId, Nodes},
     node::Operation,
     outcome::{Action, Error, NodeResult, Report, Status},
     rules::{AttemptSchedule, Drift, Renewal, Responses, Retry},
-    types::{ConfigError, KeyState, Moment, Owner, Part, Resource, ResourceSet, Token, Ttl},
+    types::{ConfigError, KeyState, Moment, Owner, Part, Resource, Token, Ttl},
 };
 
 /// A handle for marking one run of a scheduled job as done, returned by
@@ -197,44 +195,6 @@ impl Mark {
             .owner()
             .and_then(|label| label.split_once(',')?.0.parse().ok());
         other.is_some_and(|other| started.abs_diff(other) < self.window.as_millis())
-    }
-}
-
-/// One invocation of a job. Reports its first outcome to observers, or a failure if it is dropped
-/// without one.
-#[derive(derive_more::Debug)]
-pub(super) struct Invocation {
-    #[debug(skip)]
-    nodes: Arc<Nodes>,
-    resources: ResourceSet,
-    is_reported: AtomicBool,
-}
-
-impl Invocation {
-    pub(super) fn new(nodes: &Arc<Nodes>, resources: &ResourceSet) -> Self {
-        Self {
-            nodes: Arc::clone(nodes),
-            resources: resources.clone(),
-            is_reported: AtomicBool::new(false),
-        }
-    }
-
-    pub(super) fn report(&self, outcome: JobOutcome) {
-        if !self.is_reported.swap(true, Ordering::Relaxed) {
-            let kind = EventKind::JobFinished { outcome };
-            self.nodes.observers.emit(&self.resources, None, kind);
-        }
-    }
-
-    /// Ends the invocation without reporting an outcome.
-    pub(super) fn dismiss(self) {
-        self.is_reported.store(true, Ordering::Relaxed);
-    }
-}
-
-impl Drop for Invocation {
-    fn drop(&mut self) {
-        self.report(JobOutcome::Failed);
     }
 }
 
