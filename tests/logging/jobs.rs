@@ -31,6 +31,42 @@ fn levels_messages_and_counts_are_stable() {
     assert_eq!(counts, expected.map(|(name, n)| (name.into(), n)).into());
 }
 
+#[test]
+fn failed_call_logs_tick_start_duration_and_library_error() {
+    let (lines, _) = record(end_calls_in_every_way);
+    for (details, expected) in [
+        (r#""error" started=true elapsed=5s"#, None),
+        (r#""in\nvalid" started=false "#, Some("the window must be")),
+        (r#""contended" started=false "#, Some("held by")),
+        (r#""dropped" started=false elapsed=7s"#, None),
+        (r#""lost" started=true "#, Some(r#"lost "job""#)),
+        (r#""unmarked" started=true "#, Some("#redlocks:done:")),
+        (r#""rejected" started=false "#, Some(r#"acquire "job""#)),
+    ] {
+        let details = format!(r#"outcome="failed" tick={details}"#);
+        let line = lines.iter().find(|line| line.contains(&details));
+        let line = line.unwrap_or_else(|| panic!("no {details}: {lines:#?}"));
+        match (line.split_once(" error="), expected) {
+            (Some((_, error)), Some(expected)) => assert!(error.contains(expected), "{line}"),
+            (error, expected) => assert!(error.is_none() && expected.is_none(), "{line}"),
+        }
+    }
+    assert!(!lines.concat().contains("secret"), "{lines:#?}");
+}
+
+#[test]
+fn mark_that_is_set_on_second_try_counts_as_ran() {
+    let (lines, _) = record(async |node, redlock| {
+        let job = redlock.once_per_tick("job", HOUR);
+        let (_guard, mark) = job.acquire().await.unwrap().unwrap();
+        node.script(RequestKind::Acquire, [REJECT]);
+        mark.set().await.unwrap_err();
+        mark.set().await.unwrap();
+    });
+    let ran = r#"INFO message=job finished resource="job" outcome="ran" started=true elapsed=0µs"#;
+    assert_eq!(lines, [ran]);
+}
+
 /// Makes one call per ending, and names each tick after it.
 async fn end_calls_in_every_way(node: &FaultyNode<MemoryNode>, redlock: &Redlock) {
     let job = |tick| redlock.once("job", tick, HOUR);
@@ -65,10 +101,7 @@ async fn end_calls_in_every_way(node: &FaultyNode<MemoryNode>, redlock: &Redlock
 
     let reject_acquires = async |_| {
         node.set_rule(|kind, _| match kind {
-            RequestKind::Acquire => Fault::Fail {
-                kind: FailureKind::Misconfigured,
-                delivery: Delivery::Refused,
-            },
+            RequestKind::Acquire => REJECT,
             _ => Fault::None,
         });
     };
@@ -99,4 +132,8 @@ fn record(
     (lines, counts)
 }
 
+const REJECT: Fault = Fault::Fail {
+    kind: FailureKind::Misconfigured,
+    delivery: Delivery::Refused,
+};
 const SECOND: Duration = Duration::from_secs(1);

@@ -1,14 +1,16 @@
 //! Reports how each invocation of a scheduled job ends.
 
 use std::sync::{
-    Arc,
+    Arc, Mutex,
     atomic::{AtomicBool, Ordering},
 };
 
 use crate::{
     events::{EventKind, JobOutcome},
     fanout::Nodes,
-    types::ResourceSet,
+    outcome::Error,
+    runtime::locked,
+    types::{Moment, ResourceSet},
 };
 
 /// One invocation of a job. Reports its first outcome to observers, or a failure if it is dropped
@@ -18,21 +20,47 @@ pub(super) struct Invocation {
     #[debug(skip)]
     nodes: Arc<Nodes>,
     resources: ResourceSet,
+    tick: Option<String>,
+    invoked_at: Moment,
+    has_started: bool,
+    /// The error to report if the invocation is dropped without an outcome.
+    error: Mutex<Option<Error>>,
     is_reported: AtomicBool,
 }
 
 impl Invocation {
-    pub(super) fn new(nodes: &Arc<Nodes>, resources: &ResourceSet) -> Self {
+    pub(super) fn new(nodes: &Arc<Nodes>, resources: &ResourceSet, tick: Option<&str>) -> Self {
         Self {
             nodes: Arc::clone(nodes),
             resources: resources.clone(),
+            tick: tick.map(str::to_owned),
+            invoked_at: nodes.now(),
+            has_started: false,
+            error: Mutex::new(None),
             is_reported: AtomicBool::new(false),
         }
     }
 
-    pub(super) fn report(&self, outcome: JobOutcome) {
+    /// Records that this host runs the job.
+    pub(super) fn start(mut self) -> Arc<Self> {
+        self.has_started = true;
+        Arc::new(self)
+    }
+
+    /// Records an error without ending the invocation, since the caller may retry the step.
+    pub(super) fn record_error(&self, error: &Error) {
+        *locked(&self.error) = Some(error.clone());
+    }
+
+    pub(super) fn report(&self, outcome: JobOutcome, error: Option<&Error>) {
         if !self.is_reported.swap(true, Ordering::Relaxed) {
-            let kind = EventKind::JobFinished { outcome };
+            let kind = EventKind::JobFinished {
+                outcome,
+                tick: self.tick.as_deref(),
+                has_started: self.has_started,
+                elapsed: self.nodes.now().duration_since(self.invoked_at),
+                error,
+            };
             self.nodes.observers.emit(&self.resources, None, kind);
         }
     }
@@ -45,6 +73,7 @@ impl Invocation {
 
 impl Drop for Invocation {
     fn drop(&mut self) {
-        self.report(JobOutcome::Failed);
+        let error = locked(&self.error).take();
+        self.report(JobOutcome::Failed, error.as_ref());
     }
 }

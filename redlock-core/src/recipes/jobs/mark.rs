@@ -60,6 +60,13 @@ impl Schedule {
             Self::Period(period) => *period / 2,
         }
     }
+
+    pub(super) fn tick(&self) -> Option<&str> {
+        match self {
+            Self::Tick { tick, .. } => Some(tick),
+            Self::Period(_) => None,
+        }
+    }
 }
 
 impl Mark {
@@ -76,6 +83,18 @@ impl Mark {
     ///
     /// If the future is dropped, the mark may not be stored, so other hosts may run the job again.
     pub async fn set(&self) -> Result<(), Error> {
+        let result = self.store().await;
+        if let Some(invocation) = &self.invocation {
+            match &result {
+                Ok(()) => invocation.report(JobOutcome::Ran, None),
+                Err(error) => invocation.record_error(error),
+            }
+        }
+        result
+    }
+
+    /// Stores the mark on a quorum, retrying during an outage.
+    async fn store(&self) -> Result<(), Error> {
         let nodes = &self.key.client.nodes;
         let spec = self.key.spec()?;
         let id = LockId {
@@ -96,13 +115,12 @@ impl Mark {
             };
             nodes.timer(retry_at).await;
         }
-        self.report(JobOutcome::Ran);
         Ok(())
     }
 
-    pub(super) fn report(&self, outcome: JobOutcome) {
+    pub(super) fn report_failure(&self, error: Option<&Error>) {
         if let Some(invocation) = &self.invocation {
-            invocation.report(outcome);
+            invocation.report(JobOutcome::Failed, error);
         }
     }
 
