@@ -67,6 +67,31 @@ fn mark_that_is_set_on_second_try_counts_as_ran() {
     assert_eq!(lines, [ran]);
 }
 
+/// A lock timeout doesn't bring the wait back, and an outage is still a failure.
+#[test]
+fn skip_if_running_skips_without_waiting_or_warning() {
+    let (lines, counts) = record(async |node, redlock| {
+        let job = |tick| {
+            let job = redlock.once("job", tick, HOUR).skip_if_running();
+            job.configure_lock(|lock| lock.timeout(HOUR))
+        };
+        let other_host = Redlock::builder().node(node.inner().clone());
+        for host in [&other_host.build().unwrap(), redlock] {
+            let running = host.lock("job").await.unwrap();
+            assert_eq!(job(1).run(async |_| ()).await.unwrap(), None);
+            running.release().await;
+        }
+        assert_eq!(job(1).run(async |_| ()).await.unwrap(), Some(()));
+        node.inner().crash();
+        job(2).run(async |_| ()).await.unwrap_err();
+    });
+    let skipped = r#"outcome="skipped" tick="1" started=false elapsed=0µs"#;
+    let skipped = format!(r#"INFO message=job finished resource="job" {skipped}"#);
+    assert_eq!(lines[..2], [&*skipped; 2]);
+    let expected = [("failed", 1), ("ran", 1), ("skipped", 2)];
+    assert_eq!(counts, expected.map(|(name, n)| (name.into(), n)).into());
+}
+
 /// Makes one call per ending, and names each tick after it.
 async fn end_calls_in_every_way(node: &FaultyNode<MemoryNode>, redlock: &Redlock) {
     let job = |tick| redlock.once("job", tick, HOUR);

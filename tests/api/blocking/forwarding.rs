@@ -380,6 +380,14 @@ fn job_runs_once_per_tick_under_the_configured_lock() {
 }
 
 #[test]
+fn job_can_be_skipped_while_it_is_running() {
+    let redlock = Nodes::new().redlock();
+    let job = redlock.once("job", 1, 10 * LONG);
+    let nested = |_: &_| assert_eq!(job.clone().skip_if_running().run(|_| ()).unwrap(), None);
+    assert_eq!(job.run(nested).unwrap(), Some(()));
+}
+
+#[test]
 fn job_rejects_zero_window_or_period() {
     let redlock = Nodes::new().redlock();
     for job in [
