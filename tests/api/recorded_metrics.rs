@@ -22,10 +22,10 @@ const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Triggers every kind of event on the current thread, with Tokio's clock paused.
-fn run_scenario(observer: Arc<dyn Observer>) {
+fn run_scenario(observer: MetricsObserver) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(scenario(observer));
+    runtime.block_on(scenario(Arc::new(observer)));
 }
 
 async fn scenario(observer: Arc<dyn Observer>) {
@@ -83,10 +83,10 @@ struct Recorded {
     series: BTreeMap<Vec<String>, f64>,
 }
 
-/// Defines a function that runs the scenario with a recorder for one version of `metrics`.
+/// Defines a function that runs a scenario with a recorder for one version of `metrics`.
 macro_rules! define_recorded {
     ($name:ident, $metrics:ident, $util:ident) => {
-        fn $name(observer: impl FnOnce() -> MetricsObserver) -> BTreeMap<String, Recorded> {
+        fn $name(scenario: impl FnOnce()) -> BTreeMap<String, Recorded> {
             use $util::{
                 MetricKind as Kind,
                 debugging::{DebugValue, DebuggingRecorder},
@@ -94,7 +94,7 @@ macro_rules! define_recorded {
 
             let recorder = DebuggingRecorder::new();
             let snapshotter = recorder.snapshotter();
-            $metrics::with_local_recorder(&recorder, || run_scenario(Arc::new(observer())));
+            $metrics::with_local_recorder(&recorder, scenario);
             let mut recorded = BTreeMap::<String, Recorded>::new();
             for (key, unit, description, value) in snapshotter.snapshot().into_vec() {
                 let entry = recorded.entry(key.key().name().to_owned()).or_default();
@@ -161,12 +161,12 @@ fn assert_matches_docs(
 
 #[test]
 fn recorded_metrics_match_documentation() {
-    assert_default_metrics(&recorded(MetricsObserver::new));
+    assert_default_metrics(&recorded(|| run_scenario(MetricsObserver::new())));
 }
 
 #[test]
 fn metrics_0_24_recorder_receives_every_metric() {
-    assert_default_metrics(&recorded_by_0_24(MetricsObserver::new));
+    assert_default_metrics(&recorded_by_0_24(|| run_scenario(MetricsObserver::new())));
 }
 
 fn assert_default_metrics(recorded: &BTreeMap<String, Recorded>) {
@@ -211,9 +211,41 @@ fn assert_default_metrics(recorded: &BTreeMap<String, Recorded>) {
 }
 
 #[test]
+fn job_outcomes_start_from_zero_when_client_is_built() {
+    let build = || drop(client(MetricsObserver::new()));
+    for recorded in [recorded(build), recorded_by_0_24(build)] {
+        assert_job_outcomes_are_zero(&recorded, &[]);
+    }
+}
+
+#[test]
+fn labeled_job_outcomes_start_from_zero_when_job_is_created() {
+    let create = || {
+        let redlock = client(MetricsObserver::new().resource_label(Resource::to_string));
+        drop(redlock.once_per_tick("billing", SECOND));
+    };
+    for recorded in [recorded(create), recorded_by_0_24(create)] {
+        assert_job_outcomes_are_zero(&recorded, &["billing"]);
+    }
+}
+
+fn client(observer: MetricsObserver) -> Redlock {
+    let builder = Redlock::builder().nodes(MemoryNode::cluster(1));
+    builder.observer(observer).build().unwrap()
+}
+
+fn assert_job_outcomes_are_zero(recorded: &BTreeMap<String, Recorded>, other_labels: &[&str]) {
+    let expected = ["ran", "skipped", "failed"].map(|outcome| {
+        let labels = [&[outcome], other_labels].concat();
+        (labels.into_iter().map(str::to_owned).collect(), 0.0)
+    });
+    assert_eq!(recorded["redlock_jobs_total"].series, expected.into());
+}
+
+#[test]
 fn resource_label_uses_callback_result() {
     let kind = |resource: &Resource| resource.as_str().split(':').next().unwrap().to_owned();
-    let recorded = recorded(|| MetricsObserver::new().resource_label(kind));
+    let recorded = recorded(|| run_scenario(MetricsObserver::new().resource_label(kind)));
     assert_matches_docs(&recorded, |metric| {
         if metric.labels.contains(&"node") {
             Vec::new()

@@ -111,6 +111,8 @@ impl io::Write for Transcript {
 /// Records events to be searched later, since the library catches panics in observers.
 #[deny(clippy::missing_trait_methods)]
 impl Observer for Transcript {
+    fn attached(&self) {}
+
     fn event(&self, event: &Event<'_>) {
         self.debug(event);
     }

@@ -74,6 +74,8 @@ impl EventLog {
 
 #[deny(clippy::missing_trait_methods)]
 impl Observer for EventLog {
+    fn attached(&self) {}
+
     fn event(&self, event: &Event<'_>) {
         let line = match event.kind {
             EventKind::AttemptFinished {
@@ -151,6 +153,7 @@ impl Observer for EventLog {
             }
             EventKind::ReleaseFinished { outcome, .. } => format!("freed {outcome:?}"),
             EventKind::LeadershipChanged { is_leader, .. } => format!("leader {is_leader}"),
+            EventKind::JobCreated { .. } => "created job".to_owned(),
             EventKind::JobFinished { outcome, .. } => format!("job {}", outcome.name()),
             other => format!("{other:?}"),
         };

@@ -365,6 +365,18 @@ async fn reentrant_lock_is_reported_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn job_is_reported_when_it_is_created() {
+    let (redlock, log) = observed_client(&Nodes::new(1), Renewal::off());
+    let _jobs = [
+        redlock.once("r", 1, SECOND),
+        redlock.once_per_tick("r", SECOND),
+    ];
+    assert_eq!(log.read(), ["created job"; 2]);
+    let _invalid = redlock.once("", 1, SECOND);
+    assert_eq!(log.read(), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn events_do_not_leak_tokens() {
     let nodes = Nodes::new(3);
     let (redlock, log) = observed_client(&nodes, Renewal::default());
@@ -397,6 +409,10 @@ macro_rules! impl_panicking_observer {
     ($($method:ident $event:ty),* $(,)?) => {
         #[deny(clippy::missing_trait_methods)]
         impl Observer for PanickingObserver {
+            fn attached(&self) {
+                panic!("injected observer panic");
+            }
+
             $(fn $method(&self, event: &$event) {
                 self.0.$method(event);
                 panic!("injected observer panic");

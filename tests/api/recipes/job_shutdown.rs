@@ -24,7 +24,7 @@ async fn signal_before_the_call_sends_no_requests() {
     let host = Host::new();
     let result = host.job().run_with_shutdown(ready(()), must_not_run).await;
     assert_eq!(result.unwrap(), None);
-    assert_eq!(host.log.read_all(), [""; 0]);
+    assert_eq!(host.log.read_all(), ["created job"]);
     let calls = host.nodes.memory(0).calls();
     assert_eq!((calls.inspect, calls.acquire), (0, 0));
 }
