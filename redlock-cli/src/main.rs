@@ -35,7 +35,7 @@ fn main() -> process::ExitCode {
         mut command,
     } = Cli::parse();
     let applied = environment::apply(&mut common, &mut command);
-    if let Err(error) = applied.and_then(|()| check_lock_name(&command)) {
+    if let Err(error) = applied.and_then(|()| check_names(&command)) {
         match command {
             // Standard output belongs to the program that `run` starts.
             #[cfg(unix)]
@@ -65,17 +65,29 @@ fn main() -> process::ExitCode {
     process::ExitCode::from(outcome.exit_code.0)
 }
 
-/// Refuses to acquire a lock whose name only looks like the one that other hosts use. The other
-/// subcommands accept any name, so that they can manage every existing lock.
-fn check_lock_name(command: &Command) -> Result<(), Outcome> {
-    let name = match command {
-        Command::Lock(args) => &args.name,
+/// Refuses to acquire a lock whose name or tick only looks like the one that other hosts use. The
+/// other subcommands accept any name, so that they can manage every existing lock.
+fn check_names(command: &Command) -> Result<(), Outcome> {
+    let (name, tick) = match command {
+        Command::Lock(args) => (&args.name, None),
         #[cfg(unix)]
-        Command::Run(args) => &args.name,
+        Command::Run(args) => (&args.name, args.tick.as_deref()),
         _ => return Ok(()),
     };
+    check_name("name", name)?;
+    match tick {
+        // Every run would share the empty tick, so all but the first would be skipped.
+        Some("") => Err(Outcome::usage(
+            "--tick is empty: check that the variable or command that provides it has a value",
+        )),
+        Some(tick) => check_name("tick", tick),
+        None => Ok(()),
+    }
+}
+
+fn check_name(kind: &str, name: &str) -> Result<(), Outcome> {
     let name = Resource::new(name)?;
-    input::check_name(format_args!("the name {name:?}"), name.as_str()).map_err(Outcome::usage)
+    input::check_name(format_args!("the {kind} {name:?}"), name.as_str()).map_err(Outcome::usage)
 }
 
 /// Runs a command and prints its result.

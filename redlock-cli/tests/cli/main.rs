@@ -40,6 +40,8 @@ mod support;
 mod survivors;
 #[cfg(unix)]
 mod terminal;
+#[cfg(unix)]
+mod ticks;
 mod topologies;
 mod unresponsive;
 #[cfg(target_os = "linux")]

@@ -1,0 +1,101 @@
+//! Tests `run --tick` and the marks that it shares with the library, against a real server for each
+//! backend.
+
+use futures::TryStreamExt;
+use redlocks::{Redlock, recipes::Job};
+use redlocks_tests::{
+    backend::BackendKind,
+    on_each_backend,
+    timeouts::{HOUR, LONG},
+};
+
+use crate::{
+    postgres::{assert_contains, run},
+    support::{CommandOutput, RunningCommand, isolated},
+};
+
+on_each_backend!(cli_and_library_share_marks);
+async fn cli_and_library_share_marks(kind: BackendKind) {
+    let backend = kind.start();
+    let url = &backend.url();
+    let redlock = client(url);
+
+    assert_eq!(bill(url, "monday", "echo ran", 0).stdout, "ran\n");
+    let monday = job(&redlock, "monday").run(async |_| ());
+    assert_eq!(monday.await.unwrap(), None);
+
+    let tuesday = job(&redlock, "tuesday").run(async |_| ());
+    assert_eq!(tuesday.await.unwrap(), Some(()));
+    assert_eq!(bill(url, "tuesday", "echo ran", 0).stdout, "");
+
+    // The whole interval is the window, so both marks are kept for two days.
+    let marks = redlock.list("billing#").unwrap();
+    let marks: Vec<_> = marks.try_collect().await.unwrap();
+    assert_eq!(marks.len(), 2, "{marks:?}");
+    for mark in marks {
+        let remaining = mark.remaining().unwrap();
+        assert!((47 * HOUR..49 * HOUR).contains(&remaining), "{mark:?}");
+    }
+}
+
+on_each_backend!(sync failed_command_is_retried_and_next_tick_runs);
+fn failed_command_is_retried_and_next_tick_runs(kind: BackendKind) {
+    let backend = kind.start();
+    let url = &backend.url();
+    bill(url, "monday", "exit 7", 7);
+    assert_eq!(bill(url, "monday", "echo ran", 0).stdout, "ran\n");
+    // Cron emails any output.
+    let skipped = bill(url, "monday", "echo ran", 0);
+    assert_eq!(skipped.stdout + &skipped.stderr, "");
+    assert_eq!(bill(url, "tuesday", "echo ran", 0).stdout, "ran\n");
+}
+
+#[test]
+fn invalid_tick_is_rejected_before_command_starts() {
+    let backend = BackendKind::Redis.start();
+    let url = &backend.url();
+    for (tick, cause) in [
+        ("", "--tick is empty: check that the variable"),
+        ("monday\r", r#"the tick "monday\r" contains a carriage"#),
+        (" monday", "starts with a space"),
+        ("\"monday\"", "remove the quotes"),
+        ("a#redlocks:b", "is reserved"),
+        (&"x".repeat(20_000), "shorten or hash it"),
+    ] {
+        let output = bill(url, tick, "echo ran", 2);
+        assert_eq!(output.stdout, "");
+        assert_contains(&output.stderr, cause);
+    }
+    let output = run(url, &["run", "billing", "--tick=1", "--", "true"], 2);
+    assert_contains(&output.stderr, "--once-per");
+}
+
+#[test]
+#[ignore = "slow"]
+fn wait_for_hung_run_ends_after_interval_plus_ttl() {
+    let backend = BackendKind::Redis.start();
+    let url = backend.url();
+    run(&url, &["lock", "billing", "10m", "--wait=1m"], 0);
+    let mut command = isolated(&["run", "billing", "--tick=1", "--once-per=1s", "--ttl=5s"]);
+    command.args(["--", "true"]).env("REDLOCK_NODES", url);
+    let (code, stderr) = RunningCommand::start(&mut command).wait();
+    assert_eq!(code, Some(75), "{stderr}");
+    assert_contains(&stderr, " 6s");
+}
+
+/// Runs `script` as a daily job, and asserts that the CLI exits with `code`.
+#[track_caller]
+fn bill(url: &str, tick: &str, script: &str, code: i32) -> CommandOutput {
+    let job = ["run", "billing", "--tick", tick, "--once-per=1d"];
+    let options = ["--owner=1,web", "--", "sh", "-c", script];
+    run(url, &[job, options].concat(), code)
+}
+
+fn client(url: &str) -> Redlock {
+    let builder = redlocks::builder(url).unwrap();
+    builder.ttl(HOUR).node_timeout(LONG).build().unwrap()
+}
+
+fn job(redlock: &Redlock, tick: &str) -> Job {
+    redlock.once("billing", tick, 24 * HOUR)
+}
