@@ -40,8 +40,14 @@ pub(crate) struct LockSummary {
     /// Whether the lock is blocked by keys that lack a majority, as opposed to being mid-handoff.
     is_stuck: bool,
     waiting: usize,
-    /// Which host recorded the job's last successful run, and when.
-    last_run: Option<Holder>,
+    last_run: Option<CompletedRun>,
+}
+
+/// A scheduled job's successful run.
+struct CompletedRun {
+    mark: Resource,
+    /// Which host set the mark, and when.
+    holder: Holder,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -139,7 +145,7 @@ impl StoredKeys {
                 }
                 // Whoever holds the gate is still waiting for a permit.
                 KeyRole::Gate => row.waiting = waiting + holds.len(),
-                KeyRole::Mark => row.add_run(holds),
+                KeyRole::Mark => row.add_run(resource, holds),
             }
         }
         rows.into_values().collect()
@@ -226,14 +232,17 @@ impl LockSummary {
         self.holds.sort_by_key(|hold| hold.holder.acquired_at());
     }
 
-    fn add_run(&mut self, marks: Vec<HolderKeys>) {
-        let runs = marks.into_iter().map(|mark| mark.holder);
+    fn add_run(&mut self, mark: &Resource, holds: Vec<HolderKeys>) {
+        let runs = holds.into_iter().map(|hold| CompletedRun {
+            mark: mark.clone(),
+            holder: hold.holder,
+        });
         self.last_run = self
             .last_run
             .take()
             .into_iter()
             .chain(runs)
-            .max_by_key(Holder::acquired_at);
+            .max_by_key(|run| run.holder.acquired_at());
     }
 
     pub(crate) const fn is_held(&self) -> bool {
@@ -305,11 +314,13 @@ impl LockSummary {
     pub(crate) fn last_run(&self) -> Option<String> {
         let run = self.last_run.as_ref()?;
         let ago = run
+            .holder
             .held_for()
             .map(|elapsed| format!(" {} ago", HumanDuration(elapsed)));
-        let host = mark_host(run).map(|host| format!(" on {host}"));
+        let host = run.host().map(|host| format!(" on {host}"));
         Some(format!(
-            "last run succeeded{}{}",
+            "last run succeeded{}{}{}",
+            for_tick(&run.mark),
             ago.unwrap_or_default(),
             host.unwrap_or_default()
         ))
@@ -339,9 +350,32 @@ impl LockSummary {
 
     pub(crate) fn last_run_to_json(&self) -> Value {
         let run = self.last_run.as_ref();
-        run.map(|run| json!({"host": mark_host(run), "ran_at_ms": acquired_at_ms(run)}))
-            .into()
+        run.map(|run| {
+            json!({
+                "host": run.host(),
+                "ran_at_ms": acquired_at_ms(&run.holder),
+                "tick": run.mark.mark_tick(),
+            })
+        })
+        .into()
     }
+}
+
+impl CompletedRun {
+    /// Returns the host that set the mark, without the start time that a periodic job prepends.
+    fn host(&self) -> Option<&str> {
+        let label = self.holder.name()?;
+        match split_mark_label(label) {
+            Some((_, host)) if self.mark.mark_tick().is_none() => Some(host),
+            _ => Some(label),
+        }
+    }
+}
+
+/// Returns ` for tick "…"`, or an empty string if the mark has no tick.
+pub(crate) fn for_tick(mark: &Resource) -> String {
+    let tick = mark.mark_tick().map(|tick| format!(" for tick {tick:?}"));
+    tick.unwrap_or_default()
 }
 
 /// Returns `true` if the key might belong to another library or not be a lock at all. A value that
@@ -376,12 +410,6 @@ fn acquired_at_ms(holder: &Holder) -> Option<u64> {
         .duration_since(UNIX_EPOCH)
         .ok()
         .map(as_millis)
-}
-
-/// Returns the host that set a mark, without the start time that `--once-per` prepends.
-fn mark_host(mark: &Holder) -> Option<&str> {
-    let name = mark.name()?;
-    Some(split_mark_label(name).map_or(name, |(_, host)| host))
 }
 
 /// Splits the label of a `--once-per` mark into its start time and host.

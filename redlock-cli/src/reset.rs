@@ -12,7 +12,7 @@ use crate::{
     admin::{inspect_parts, is_name_rejected, redlock},
     args::{Common, Reset},
     outcome::{ExitCode, MAX_MESSAGE_LEN, Outcome, single_line},
-    overview::{MARK_SEPARATOR, has_foreign_key},
+    overview::{MARK_SEPARATOR, for_tick, has_foreign_key},
 };
 
 pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outcome> {
@@ -101,7 +101,8 @@ async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, O
         Some(elapsed) => format!("the run that completed {} ago", HumanDuration(elapsed)),
         None => "the last run".to_owned(),
     };
-    let text = format!("reset {name:?}: cleared {run}, so the job can run again");
+    let tick = for_tick(mark.resource());
+    let text = format!("reset {name:?}: cleared {run}{tick}, so the job can run again");
     Ok(summarize(redlock, &text, &[reset]))
 }
 

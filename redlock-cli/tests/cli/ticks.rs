@@ -10,6 +10,7 @@ use redlocks_tests::{
 };
 
 use crate::{
+    incidents::wait_for_output,
     postgres::{assert_contains, run},
     support::{CommandOutput, RunningCommand, isolated},
 };
@@ -48,6 +49,31 @@ fn failed_command_is_retried_and_next_tick_runs(kind: BackendKind) {
     let skipped = bill(url, "monday", "echo ran", 0);
     assert_eq!(skipped.stdout + &skipped.stderr, "");
     assert_eq!(bill(url, "tuesday", "echo ran", 0).stdout, "ran\n");
+}
+
+on_each_backend!(admin_commands_name_and_clear_last_tick);
+async fn admin_commands_name_and_clear_last_tick(kind: BackendKind) {
+    let backend = kind.start();
+    let url = &backend.url();
+    // The last run's tick sorts first, and looks like parts of other keys.
+    let [first, last] = ["monday", "2026-12-01 02:00 {eu}*:tick:1"];
+    bill(url, first, "true", 0);
+    bill(url, last, "true", 0);
+
+    let tick = format!(" for tick {last:?}");
+    let list = run(url, &["list"], 0).stdout;
+    let start = format!("billing\t-\t-\t-\t-\tlast run succeeded{tick} ");
+    assert!(list.starts_with(&start), "{list}");
+    assert!(list.ends_with(" ago on 1,web\n"), "{list}");
+    let locks = run(url, &["list", "--json"], 0).json("locks");
+    assert_eq!(locks[0]["last_run"]["tick"], last);
+    // `status` leaves out the last run if a loaded machine makes the search too slow.
+    wait_for_output(&[backend.url()], &["status", "billing"], &tick).await;
+
+    let reset = run(url, &["reset", "billing", "--last-run"], 0);
+    assert_contains(&reset.stdout, &tick);
+    assert_eq!(bill(url, first, "echo ran", 0).stdout, "");
+    assert_eq!(bill(url, last, "echo ran", 0).stdout, "ran\n");
 }
 
 #[test]

@@ -140,7 +140,7 @@ impl Mark {
                 if !tick.is_empty() {
                     Resource::try_new(tick.as_str())?.check_lockable()?;
                 }
-                let name = stem.with_suffix(&format!("tick:{tick}"));
+                let name = stem.with_suffix(&[Part::TICK_PREFIX, tick].concat());
                 (vec![name], None, window.saturating_mul(2))
             }
             Schedule::Period(period) => {
