@@ -10,6 +10,7 @@
 //! | `blocked_runtime` | Holders that never yield to the runtime |
 //! | `shared_client` | One client shared by workers that each have a runtime |
 //! | `process_exit` | Processes that exit while holding a lock |
+//! | `deploys` | The book's scheduler example during a rolling deploy |
 //!
 //! The secret leak checks in `tests/logging` and some CLI tests also run on every backend.
 
@@ -17,6 +18,7 @@
 
 mod blocked_runtime;
 mod conformance;
+mod deploys;
 mod limits;
 mod outages;
 mod process_exit;
