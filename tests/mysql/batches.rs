@@ -12,11 +12,12 @@ use redlocks::{
         VersionedRecord,
     },
 };
-use redlocks_tests::mysql::MySql;
+use redlocks_tests::mysql::{MySql, MySqlOptions};
 use tokio::{select, sync::Mutex};
 
 use crate::support::{
-    HOUR, begin_with, create_table, key_literal, open, resource, rewrite_statements, wait_until,
+    HOUR, begin_with, create_table, create_user, key_literal, open, reject_statement_close,
+    resource, rewrite_statements, wait_until,
 };
 
 fn name(number: usize) -> String {
@@ -55,6 +56,18 @@ async fn use_once(node: &RecordNode, numbers: impl IntoIterator<Item = usize>) {
     }
 }
 
+/// Asserts that `names` can be acquired, extended and released, and that each step writes them all.
+async fn assert_lock_cycle_works(server: &MySql, node: &RecordNode, names: &ResourceSet) {
+    assert_eq!(acquire_all(node, names).await.unwrap(), Vote::granted());
+    assert_eq!(held(server), names.len());
+    let ttl = Ttl::new(2 * HOUR).unwrap();
+    let extended = node.extend(names, &token("mine"), ttl).await;
+    assert_eq!(extended.unwrap(), Vote::granted());
+    let released = node.release(names, &token("mine")).await;
+    assert_eq!(released.unwrap(), Vote::granted());
+    assert_eq!(held(server), 0);
+}
+
 /// A store that runs everything on one connection, and never sweeps.
 #[derive(Clone)]
 struct Watched(Arc<Mutex<Watch>>);
@@ -71,7 +84,11 @@ struct Watch {
 }
 
 async fn open_watched(server: &MySql) -> (RecordNode, Arc<Mutex<Watch>>) {
-    let store = MySqlStore::open(server.url()).unwrap();
+    open_watched_at(&server.url()).await
+}
+
+async fn open_watched_at(url: &str) -> (RecordNode, Arc<Mutex<Watch>>) {
+    let store = MySqlStore::open(url).unwrap();
     let watch = Arc::new(Mutex::new(Watch {
         connection: store.connect().await.unwrap(),
         interference: None,
@@ -185,6 +202,105 @@ async fn batch_statements_do_not_stay_prepared() {
     // The server doesn't acknowledge closing a statement, but handles requests in order.
     node.inspect(&resource("r")).await.unwrap();
     assert_eq!(prepared().unwrap(), before);
+}
+
+#[tokio::test]
+async fn batches_work_behind_a_proxy_that_rejects_pipelining() {
+    let server = MySql::start().unwrap();
+    let node = open(&reject_statement_close(&server).await);
+    use_once(&node, [0]).await;
+    assert_lock_cycle_works(&server, &node, &set(0..4)).await;
+}
+
+#[tokio::test]
+async fn set_is_renewed_and_released_at_max_prepared_stmt_count() {
+    let server = MySql::start().unwrap();
+    create_table(&server, &server.url());
+    let (node, _) = open_watched(&server).await;
+    server
+        .sql("SET GLOBAL max_prepared_stmt_count = 0")
+        .unwrap();
+    // The last record is left over for a single swap.
+    assert_lock_cycle_works(&server, &node, &set(0..129)).await;
+}
+
+#[tokio::test]
+async fn batches_fit_in_a_small_max_allowed_packet() {
+    let options = MySqlOptions::new().set("max-allowed-packet", "32768");
+    let server = options.start().unwrap();
+    create_table(&server, &server.url());
+    let (node, watch) = open_watched(&server).await;
+    // The longest names only fit in a single swap.
+    for (count, width) in [(200, 1), (50, 1_000), (3, 10_000)] {
+        let names = (0..count).map(|number| resource(&format!("{number:0width$}")));
+        assert_lock_cycle_works(&server, &node, &ResourceSet::new(names).unwrap()).await;
+        let results = mem::take(&mut watch.lock().await.results);
+        assert_eq!(results[0] > 1, width < 10_000, "{width}: {results:?}");
+    }
+}
+
+/// A proxy may have a lower limit than its server.
+#[tokio::test]
+async fn batches_stay_below_a_mebibyte_on_a_server_that_allows_more() {
+    let server = MySql::start().unwrap();
+    create_table(&server, &server.url());
+    let (node, watch) = open_watched(&server).await;
+    let names = (0..40).map(|number| resource(&format!("{number:016000}")));
+    acquire_all(&node, &ResourceSet::new(names).unwrap())
+        .await
+        .unwrap();
+    assert_eq!(watch.lock().await.results, [32, 8]);
+}
+
+/// A batch is sent as text, so the server's settings must not affect how its bytes are parsed.
+#[tokio::test]
+async fn batches_store_bytes_verbatim_under_any_server_settings() {
+    /// In sorted order. The last one is too long for a `VARBINARY` column.
+    fn samples() -> [Vec<u8>; 4] {
+        [
+            vec![],
+            (0..=255).collect(),
+            b"'\\?\0 ".to_vec(),
+            vec![0xbf; 70_000],
+        ]
+    }
+
+    let modes = "ANSI,NO_BACKSLASH_ESCAPES,PAD_CHAR_TO_FULL_LENGTH";
+    let binlog = |format| {
+        let options = MySqlOptions::new().set("log-bin", "binlog");
+        options.set("server-id", "1").set("binlog-format", format)
+    };
+    for options in [
+        binlog("ROW").set("sql-mode", modes).tls(),
+        binlog("MIXED")
+            .set("character-set-server", "gbk")
+            .set("collation-server", "gbk_chinese_ci")
+            .set("init-connect", "SET NAMES gbk"),
+    ] {
+        let server = options.start().unwrap();
+        create_table(&server, &server.url());
+        let (node, watch) = open_watched_at(&create_user(&server, "ALL")).await;
+        let names = ResourceSet::new(["'", "\\", "?", "é"].map(resource)).unwrap();
+        assert_lock_cycle_works(&server, &node, &names).await;
+
+        watch.lock().await.edit = |swaps| {
+            for (swap, data) in swaps.iter_mut().zip(samples()) {
+                swap.new.data = data;
+                swap.new.keep_until = StoreTime::from_micros(FAR);
+            }
+        };
+        acquire_all(&node, &names).await.unwrap();
+        assert_eq!(watch.lock().await.results, [4; 4]);
+        let select =
+            format!("SELECT HEX(data) FROM redlocks WHERE keep_until = {FAR} ORDER BY data");
+        let hex = |data: Vec<u8>| {
+            data.iter()
+                .map(|byte| format!("{byte:02X}"))
+                .collect::<String>()
+        };
+        assert_eq!(server.sql(&select).unwrap(), samples().map(hex).join("\n"));
+        assert!(!server.log().contains("Unsafe statement"));
+    }
 }
 
 /// MySQL 8.0.19 crashes under this load if the batch statement is reused.
@@ -359,9 +475,19 @@ async fn blocked_row_does_not_keep_rest_of_batch_locked() {
 /// An insert can't skip a locked gap, so the batch waits with its own rows locked.
 #[tokio::test]
 async fn waiting_batch_does_not_lock_unrelated_rows() {
+    assert_waiting_batch_locks_only_its_own_rows(1..16).await;
+}
+
+/// The subquery then only has NULL keys, which must not make the server scan the table.
+#[tokio::test]
+async fn waiting_batch_of_new_records_does_not_lock_unrelated_rows() {
+    assert_waiting_batch_locks_only_its_own_rows(12..16).await;
+}
+
+async fn assert_waiting_batch_locks_only_its_own_rows(existing: Range<usize>) {
     let server = MySql::start().unwrap();
     let node = open(&server.url());
-    use_once(&node, 1..16).await;
+    use_once(&node, existing).await;
     server.sql("ANALYZE TABLE redlocks").unwrap();
     let lock_gap = format!(
         "SELECT 1 FROM redlocks WHERE id = {} FOR UPDATE",
@@ -377,7 +503,14 @@ async fn waiting_batch_does_not_lock_unrelated_rows() {
     };
     // Four records are unrelated, as is the table's identity.
     let unlocked = "SELECT COUNT(*) FROM redlocks FOR UPDATE SKIP LOCKED";
-    let only_own_rows_are_locked = async || server.sql(unlocked).unwrap() == "5";
+    let waiting = || {
+        let sql = "SELECT id FROM information_schema.processlist WHERE info LIKE 'INSERT%'";
+        server.sql(sql).unwrap()
+    };
+    let only_own_rows_are_locked = async || {
+        let before = waiting();
+        server.sql(unlocked).unwrap() == "5" && !before.is_empty() && waiting() == before
+    };
     select! {
         () = blocked => {}
         () = wait_until("the batch waits with only its own rows locked", only_own_rows_are_locked) => {}

@@ -71,6 +71,32 @@ pub(crate) async fn rewrite_statements(
     from: &'static str,
     to: &'static str,
 ) -> String {
+    relay(server, move |body| match str::from_utf8(&body) {
+        Ok(text) => Some(text.replace(from, to).into_bytes()),
+        Err(_) => Some(body),
+    })
+    .await
+}
+
+/// Returns the URL of a relay that disconnects a client when it closes a prepared statement.
+///
+/// ProxySQL before 3.0.12 does that if the statement's reply is still outstanding. SQLx doesn't wait
+/// for that reply, but a relay that checked for it would depend on which of the two arrives first.
+pub(crate) async fn reject_statement_close(server: &MySql) -> String {
+    const COM_STMT_CLOSE: u8 = 0x19;
+    relay(server, |body| match body[..] {
+        [COM_STMT_CLOSE, _, _, _, _] => None,
+        _ => Some(body),
+    })
+    .await
+}
+
+/// Returns the URL of a relay that passes each of a client's packets through `edit`, and disconnects
+/// if that returns `None`.
+async fn relay(
+    server: &MySql,
+    edit: impl Fn(Vec<u8>) -> Option<Vec<u8>> + Copy + Send + 'static,
+) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let target = format!("127.0.0.1:{}", server.port());
     let address = listener.local_addr().unwrap().to_string();
@@ -80,15 +106,16 @@ pub(crate) async fn rewrite_statements(
             let (client, _) = listener.accept().await.unwrap();
             let (mut requests, mut client) = client.into_split();
             let (mut replies, mut server) = TcpStream::connect(&target).await.unwrap().into_split();
-            tokio::spawn(async move { io::copy(&mut replies, &mut client).await });
+            let replies = tokio::spawn(async move { io::copy(&mut replies, &mut client).await });
             tokio::spawn(async move {
                 // Each packet starts with a three-byte length and a sequence number.
                 while let Ok(header) = requests.read_u32_le().await {
                     let mut body = vec![0; header as usize & 0xff_ffff];
                     requests.read_exact(&mut body).await?;
-                    if let Ok(text) = str::from_utf8(&body) {
-                        body = text.replace(from, to).into_bytes();
-                    }
+                    let Some(body) = edit(body) else {
+                        replies.abort();
+                        break;
+                    };
                     let header = header & 0xff00_0000 | u32::try_from(body.len()).unwrap();
                     let packet = [&header.to_le_bytes()[..], &body].concat();
                     server.write_all(&packet).await?;
