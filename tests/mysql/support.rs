@@ -80,8 +80,8 @@ pub(crate) async fn rewrite_statements(
 
 /// Returns the URL of a relay that disconnects a client when it closes a prepared statement.
 ///
-/// ProxySQL before 3.0.12 does that if the statement's reply is still outstanding. SQLx doesn't wait
-/// for that reply, but a relay that checked for it would depend on which of the two arrives first.
+/// ProxySQL before 3.0.12 does that if the statement's reply is still outstanding. SQLx doesn't
+/// wait for that reply, but a relay that checked for it would depend on which arrives first.
 pub(crate) async fn reject_statement_close(server: &MySql) -> String {
     const COM_STMT_CLOSE: u8 = 0x19;
     relay(server, |body| match body[..] {
@@ -91,8 +91,8 @@ pub(crate) async fn reject_statement_close(server: &MySql) -> String {
     .await
 }
 
-/// Returns the URL of a relay that passes each of a client's packets through `edit`, and disconnects
-/// if that returns `None`.
+/// Returns the URL of a relay that passes each of a client's packets through `edit`, and
+/// disconnects if that returns `None`.
 async fn relay(
     server: &MySql,
     edit: impl Fn(Vec<u8>) -> Option<Vec<u8>> + Copy + Send + 'static,

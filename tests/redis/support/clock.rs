@@ -35,8 +35,8 @@ pub(crate) async fn with_paced_clock<T>(server: &Server, future: impl Future<Out
     output
 }
 
-/// Waits until an idle node's last heartbeat to `server` has been answered, and that answer no longer
-/// covers new grants. A change of server before then may skip the pause.
+/// Waits until an idle node's last heartbeat to `server` has been answered, and that answer no
+/// longer covers new grants. A change of server before then may skip the pause.
 pub(crate) async fn outlast_heartbeat(server: &Server) {
     with_paced_clock(server, time::sleep(500 * MS)).await;
 }
