@@ -58,7 +58,7 @@ struct Master {
     /// When the last heartbeat was sent, and whether it has yet to be answered.
     asked_at: Option<Instant>,
     is_asking: bool,
-    /// Whether it has refused an acquire since the last one was sent.
+    /// Whether an acquire has been refused or failed since the last one was sent.
     has_refused: bool,
     /// The last other process to answer in its place, and when. While a slot migrates, the same one
     /// answers every time.
@@ -145,7 +145,7 @@ impl Restarts {
         self.answered.notified()
     }
 
-    /// Records a refused acquire, so that the next one is only granted with a fresh answer. To a
+    /// Records an acquire that wasn't granted, so that the next one is only granted with a fresh answer. To a
     /// waiter, a takeover by a replica that lacks the lock looks just like a release.
     pub(crate) fn on_refusal(&self, key: &Resource) {
         self.update(key, |master| {

@@ -39,7 +39,8 @@ impl<C: Connection> Node<C> {
     /// Executes `request`. A lock is only granted by a server that isn't paused, and that has
     /// identified itself recently. A restore is exempt, because it only counts once it's extended.
     pub(super) async fn call_with_head_start(&self, request: &Request) -> Result<Reply, NodeError> {
-        let reply = self.send(request).await?;
+        let sent = self.send(request).await;
+        let reply = sent.inspect_err(|_| self.record_failure(request))?;
         if self.record_reply(request, &reply) {
             return Ok(reply);
         }
@@ -119,14 +120,20 @@ impl<C: Connection> Node<C> {
                 self.restarts.on_grant(key, ttl);
                 true
             }
-            // These are the servers that are known to be replaced without closing a connection.
-            (Operation::Acquire { .. }, _)
-                if self.config.connector.is_cluster() || self.sees_through_proxy() =>
-            {
-                self.restarts.on_refusal(key);
+            _ => {
+                self.record_failure(request);
                 true
             }
-            _ => true,
+        }
+    }
+
+    /// Makes the next acquire ask again after one wasn't granted, if the server is of a kind that is
+    /// known to be replaced without closing a connection.
+    fn record_failure(&self, request: &Request) {
+        if matches!(request.operation, Operation::Acquire { .. })
+            && (self.config.connector.is_cluster() || self.sees_through_proxy())
+        {
+            self.restarts.on_refusal(request.resource());
         }
     }
 
