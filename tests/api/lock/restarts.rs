@@ -190,6 +190,26 @@ async fn only_a_restart_check_gives_up_early_on_a_silent_node() {
     assert!(is_restored());
 }
 
+/// If the holder had been frozen through both restarts, a rival could have had its lock.
+#[tokio::test(start_paused = true)]
+async fn restored_key_does_not_hide_that_a_slower_node_has_restarted_too() {
+    for delay in [50 * MS, 900 * MS] {
+        let nodes = Nodes::new(3);
+        let guard = with_defaults(&nodes).lock("r").await.unwrap();
+        sleep(SECOND).await;
+        nodes.memory(1).crash_with_data_loss();
+        restart_empty(&nodes, 0);
+        sleep(delay).await;
+        assert_eq!(nodes.memory(0).keys().len(), 1);
+        nodes.memory(1).restart();
+        nodes.memory(1).hang();
+        sleep(100 * MS).await;
+        nodes.memory(1).resume();
+        sleep(MS).await;
+        assert!(!guard.is_valid(), "{delay:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn only_new_grants_wait_after_a_lossless_restart() {
     let nodes = Nodes::new(1);
