@@ -303,7 +303,7 @@ impl World {
         voters.filter_map(outage).collect()
     }
 
-    /// A cluster rejects requests for a set whose keys are on both ends of a migration.
+    /// During a migration, a cluster rejects requests for a set unless one server has all its keys.
     fn may_be_split(&self, hold: &Hold, span: &Span) -> bool {
         hold.resources.len() > 1 && self.was_migrating(hold.resources.first().as_str(), span)
     }

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
+use redlock_records::rules::State;
+
 use super::{
     history::{Condition, Replacement},
     process::HOSTS,
@@ -122,7 +124,7 @@ impl World {
         let up_at = now + whole_millis(downtime);
         let is_promotion = random.chance(0.3);
         let is_loading = !is_promotion && random.chance(0.2);
-        // The probability that each key survives.
+        // The probability that each lock survives.
         let survival = match is_promotion || is_loading {
             true => [0.0, 0.5, 1.0][index(random, 3)],
             false => [0.0, 0.0, 0.0, 1.0][index(random, 4)],
@@ -139,7 +141,14 @@ impl World {
             false => self.new_server(port, up_at),
         };
         let old = mem::replace(&mut self.servers[server], new);
-        let survives = |_: &_| self.random().chance(survival);
+        // The keys of a set share their fate, because one script wrote them.
+        let mut fates = BTreeMap::new();
+        let survives = |(_, state): &(_, State)| {
+            let token = state.holder().map(|token| token.as_bytes().to_vec());
+            *fates
+                .entry(token)
+                .or_insert_with(|| self.random().chance(survival))
+        };
         let (kept, lost): (_, BTreeMap<_, _>) = old.keys.into_iter().partition(survives);
         self.servers[server].keys = kept;
         let lost_tokens = lost.values().filter_map(|state| state.holder().cloned());

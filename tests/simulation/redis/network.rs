@@ -103,7 +103,9 @@ impl Link {
     ) {
         while let Some(sent) = queue.recv().await {
             self.world.sleep_until(sent.arrives_at).await;
-            let target = self.follow_redirections(server, &sent.call).await;
+            let Some(target) = self.follow_redirections(server, &sent).await else {
+                continue;
+            };
             if self.generation() != generation {
                 return;
             }
@@ -112,18 +114,20 @@ impl Link {
         }
     }
 
-    /// Waits until the server that has to execute `call` responds, and returns it.
-    async fn follow_redirections(&self, mut server: usize, call: &Call) -> usize {
+    /// Waits until the server that has to execute the command responds, and returns it. Like a client
+    /// library, this follows no redirection once the caller has given up.
+    async fn follow_redirections(&self, mut server: usize, sent: &Sent) -> Option<usize> {
+        let keys = &sent.call.keys;
         loop {
             self.world.wait_out(&self.obstacles(server)).await;
-            let target = match call.keys.first() {
-                Some(key) if self.is_cluster() => self.world.lock().redirect(server, key),
-                _ => server,
-            };
-            if target == server {
-                return server;
+            if !self.is_cluster() || keys.is_empty() {
+                return Some(server);
             }
-            server = target;
+            let target = self.world.lock().redirect(server, keys);
+            if target == server {
+                return Some(server);
+            }
+            server = Some(target).filter(|_| !sent.reply.is_closed())?;
         }
     }
 

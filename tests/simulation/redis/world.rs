@@ -177,22 +177,23 @@ impl World {
         if self.topology != Topology::Cluster {
             return 0..self.servers.len();
         }
-        let server = self.redirect(self.owners[range_of(key)], key);
+        let server = self.redirect(self.owners[range_of(key)], &[key]);
         server..server + 1
     }
 
-    /// Returns the cluster member that serves `key` when `server` is asked for it.
-    pub(super) fn redirect(&self, server: usize, key: &str) -> usize {
-        let range = range_of(key);
+    /// Returns the cluster member that serves `keys` when `server` is asked for them.
+    pub(super) fn redirect(&self, server: usize, keys: &[impl AsRef<str>]) -> usize {
+        let range = range_of(keys[0].as_ref());
         let owner = self.owners[range];
         let now = self.now();
         let is_target = |to: &usize| {
             let migrating = Condition::Migrating { range, to: *to };
             self.history.has(migrating, now)
         };
+        let is_stored = |key: &_| self.servers[owner].has_key(AsRef::as_ref(key), now);
         match (0..self.servers.len()).find(is_target) {
             Some(to) if server == to => to,
-            Some(to) if !self.servers[owner].has_key(key, now) => to,
+            Some(to) if !keys.iter().any(is_stored) => to,
             _ => owner,
         }
     }
@@ -217,7 +218,7 @@ impl World {
         let mode = |is_cluster| if is_cluster { "cluster" } else { "standalone" };
         let denies_info = has(Condition::DeniesInfo(server));
         let is_stored = |key: &String| self.servers[server].has_key(key, now);
-        let is_split = || call.keys.iter().any(is_stored) && !call.keys.iter().all(is_stored);
+        let is_split = || !call.keys.iter().all(is_stored);
         match call.action {
             Action::Info if denies_info => Err(error("NOPERM no permission to run 'info'")),
             Action::Info => {
