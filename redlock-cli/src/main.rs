@@ -80,6 +80,10 @@ fn check_names(command: &Command) -> Result<(), Outcome> {
         Some("") => Err(Outcome::usage(
             "--tick is empty: check that the variable or command that provides it has a value",
         )),
+        Some(tick) if tick.contains(['$', '`']) => Err(Outcome::usage(format!(
+            "the tick {tick:?} hasn't been expanded, so it would never change: run the command \
+             through a shell, and use double quotes"
+        ))),
         Some(tick) => check_name("tick", tick),
         None => Ok(()),
     }

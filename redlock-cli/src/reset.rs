@@ -103,7 +103,7 @@ async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, O
     };
     let tick = for_tick(mark.resource());
     let text = format!("reset {name:?}: cleared {run}{tick}, so the job can run again");
-    Ok(summarize(redlock, &text, &[reset]))
+    Ok(summarize(redlock, &text, &[reset]).detail("tick", mark.resource().mark_tick()))
 }
 
 /// Returns the key's state on each node that stores it.

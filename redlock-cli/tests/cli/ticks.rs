@@ -74,6 +74,8 @@ async fn admin_commands_name_and_clear_last_tick(kind: BackendKind) {
     assert_contains(&reset.stdout, &tick);
     assert_eq!(bill(url, first, "echo ran", 0).stdout, "");
     assert_eq!(bill(url, last, "echo ran", 0).stdout, "ran\n");
+    let reset = run(url, &["reset", "billing", "--last-run", "--json"], 0);
+    assert_eq!(reset.json("tick"), last);
 }
 
 #[test]
@@ -85,6 +87,7 @@ fn invalid_tick_is_rejected_before_command_starts() {
         ("monday\r", r#"the tick "monday\r" contains a carriage"#),
         (" monday", "starts with a space"),
         ("\"monday\"", "remove the quotes"),
+        ("$(date -u +%F)", "hasn't been expanded"),
         ("a#redlocks:b", "is reserved"),
         (&"x".repeat(20_000), "shorten or hash it"),
     ] {
