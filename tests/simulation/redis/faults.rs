@@ -70,7 +70,8 @@ async fn migrate(shared: &SharedWorld, to: usize, duration: Duration) {
         if !world.can_migrate(range, to) {
             return;
         }
-        world.impose(Condition::Migrating { range, to }, duration);
+        // Keep redirecting until after the new owner has been recorded.
+        world.impose(Condition::Migrating { range, to }, duration + MS);
         if world.random().chance(0.5) {
             world.move_keys(range, to);
         }

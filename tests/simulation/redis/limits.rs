@@ -62,6 +62,8 @@ impl Limit {
         let holding = &world.ledger.processes[holder.process];
         let contending = &world.ledger.processes[rival.process];
         let lifetimes = holding.started_at.min(contending.started_at)..world.now();
+        let is_quick =
+            world.topology.keeps_connections() && rival.grant.at <= outage.start + 250 * MS;
         match self {
             Self::HolderCutOff => {
                 let head_start = outage.end..outage.end + RestartPolicy::HEAD_START;
@@ -75,9 +77,7 @@ impl Limit {
             Self::QuickTakeover => {
                 let is_announced = world.topology == Topology::Cluster || world.poses_as_cluster;
                 let was_waiting = rival.grant.follows_refusal && contending.tasks == 1;
-                world.topology.keeps_connections()
-                    && rival.grant.at <= outage.start + 250 * MS
-                    && !(is_announced && was_waiting)
+                is_quick && !(is_announced && was_waiting)
             }
             Self::InfoDenied => history.had(Condition::DeniesInfo(*server), &lifetimes),
             Self::NoRunId => {
@@ -96,6 +96,7 @@ impl Limit {
                     |(it, _): &(Condition, _)| matches!(it, Condition::Migrating { .. });
                 let has_other_locks = holding.tasks > 1 || contending.tasks > 1;
                 world.was_migrating(key, &(outage.start..world.now()))
+                    || is_quick && world.was_migrating(key, &lifetimes)
                     || has_other_locks && history.during(&lifetimes).any(is_migration)
             }
         }
