@@ -222,6 +222,7 @@ impl World {
             state.violation = Some(Violation::LostMajorityIgnored);
         }
         match step {
+            ExtensionStep::Undecided if self.restores_early => self.restore_key(state, i),
             ExtensionStep::Undecided | ExtensionStep::Ignored => {}
             ExtensionStep::Extended(_) if running.granted.len() < majority => {
                 state.violation = Some(Violation::MissingKeyCounted);

@@ -96,6 +96,13 @@ fn restored_keys_are_not_left_behind() {
                 once.named("extension, loss or delay").losses(1).delays(),
                 FOUND,
             ),
+            (
+                twice
+                    .named("2 extensions, early restores")
+                    .restoring_early()
+                    .in_any_order(),
+                FOUND,
+            ),
             (once.named("extension, duplicate").duplicates(1), FOUND),
             (
                 twice
@@ -128,7 +135,11 @@ fn invariants_hold_when_failed_extension_restores_key() {
         .delays()
         .restoring_keys();
     let found = &[HELD, LATE_VOTE, EXTENDED, KEY_RESTORED, RESTORED_KEY_VOTES];
-    explore("world with restored keys", &[(world, found)]);
+    let early = world.named("the same, early restores").restoring_early();
+    explore(
+        "world with restored keys",
+        &[(world, found), (early, found)],
+    );
 }
 
 /// Requests can be reordered when the application supplies its own connection to a node.

@@ -24,6 +24,8 @@ pub(crate) struct World {
     pub(crate) max_hold: u8,
     /// Whether clients restore the key on nodes that have lost it.
     pub(crate) restores_keys: bool,
+    /// Whether they don't wait for the extension to be decided, as in a restart check.
+    pub(crate) restores_early: bool,
     /// Whether a release can leave a reservation for a waiter.
     pub(crate) reserves_keys: bool,
     /// The time at which the clock stops.
@@ -69,6 +71,7 @@ pub(crate) const TWO_NODES: World = World {
     grace: 0,
     max_hold: 0,
     restores_keys: false,
+    restores_early: false,
     reserves_keys: false,
     end: 2,
     attempts: [1, 1],
@@ -142,6 +145,13 @@ impl World {
         Self {
             restores_keys: true,
             ..self
+        }
+    }
+
+    pub(crate) fn restoring_early(self) -> Self {
+        Self {
+            restores_early: true,
+            ..self.restoring_keys()
         }
     }
 

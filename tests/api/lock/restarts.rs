@@ -170,7 +170,7 @@ async fn short_lock_survives_a_restart_while_another_node_hangs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_restart_check_gives_up_early_on_a_silent_node() {
+async fn only_a_restart_check_restores_a_key_without_waiting_for_a_silent_node() {
     let nodes = Nodes::new(3);
     let guard = with_defaults(&nodes).lock("r").await.unwrap();
     sleep(SECOND).await;
@@ -208,6 +208,46 @@ async fn restored_key_does_not_hide_that_a_slower_node_has_restarted_too() {
         sleep(MS).await;
         assert!(!guard.is_valid(), "{delay:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_vote_decides_a_restart_check_despite_the_restored_key() {
+    for has_key in [true, false] {
+        let nodes = Nodes::new(3);
+        let guard = with_defaults(&nodes).lock("r").await.unwrap();
+        sleep(SECOND).await;
+        if !has_key {
+            nodes.memory(1).evict(guard.resource());
+        }
+        nodes.memory(1).hang();
+        restart_empty(&nodes, 0);
+        sleep(1800 * MS).await;
+        nodes.memory(1).resume();
+        sleep(MS).await;
+        assert_eq!(guard.is_valid(), has_key);
+        // The check has succeeded, so a rolling restart may go on.
+        restart_empty(&nodes, 2);
+        sleep(SECOND).await;
+        assert_eq!(guard.is_valid(), has_key);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_key_does_not_hide_a_loss_from_a_release() {
+    let nodes = Nodes::new(3);
+    let guard = with_defaults(&nodes).lock("r").await.unwrap();
+    sleep(SECOND).await;
+    nodes.memory(1).evict(guard.resource());
+    nodes.memory(1).hang();
+    restart_empty(&nodes, 0);
+    sleep(500 * MS).await;
+    let resume = async {
+        sleep(100 * MS).await;
+        nodes.memory(1).resume();
+    };
+    let (release, ()) = tokio::join!(guard.release(), resume);
+    assert!(!release.is_released());
+    assert!(nodes.memory(0).keys().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
