@@ -18,7 +18,7 @@ use crate::adapter::cluster::hash_slot;
 
 /// What a node and its backup know about the restarts of their server, or of a cluster's masters.
 pub(crate) struct Restarts {
-    is_cluster: bool,
+    pub(crate) is_cluster: bool,
     state: Mutex<State>,
     /// When holders last had a reason to check their locks.
     detected_at: watch::Sender<Option<Instant>>,
@@ -155,20 +155,28 @@ impl Restarts {
         });
     }
 
-    /// Returns `true` if an acquire has to bring the master of `key` a heartbeat.
-    pub(crate) fn claim_beat(&self, key: &Resource) -> bool {
+    /// Returns `true` once after a [refusal](Self::on_refusal), and makes a heartbeat due.
+    pub(crate) fn take_refusal(&self, key: &Resource) -> bool {
         self.claim(key, |master| {
-            if !mem::take(&mut master.has_refused) {
-                return master.claim_beat();
-            }
-            master.vouched_until = None;
-            master.claim_early_beat()
+            let has_refused = mem::take(&mut master.has_refused);
+            master
+                .asked_at
+                .take_if(|_| has_refused && !master.is_asking);
+            has_refused
         })
+    }
+
+    /// Returns `true` if the caller has to send the master of `key` its regular heartbeat.
+    pub(crate) fn claim_beat(&self, key: &Resource) -> bool {
+        self.claim(key, Master::claim_beat)
     }
 
     /// Like [`claim_beat`](Self::claim_beat), but also succeeds if the last one has been answered.
     pub(crate) fn claim_early_beat(&self, key: &Resource) -> bool {
-        self.claim(key, Master::claim_early_beat)
+        self.claim(key, |master| {
+            master.asked_at.take_if(|_| !master.is_asking);
+            master.claim_beat()
+        })
     }
 
     /// Returns a key of each master that may have this node's locks, and whose heartbeat is due.
@@ -321,11 +329,6 @@ impl Master {
         }
         is_due
     }
-
-    fn claim_early_beat(&mut self) -> bool {
-        self.asked_at.take_if(|_| !self.is_asking);
-        self.claim_beat()
-    }
 }
 
 const HEAD_START: Duration = RestartPolicy::HEAD_START;
@@ -335,7 +338,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long an answer covers new grants, so only a quicker change of server can skip the pause. The
 /// margin over [`INTERVAL`] keeps a busy client from waiting for a heartbeat that is slightly late.
-const MAX_ANSWER_AGE: Duration = Duration::from_millis(250);
+pub(crate) const MAX_ANSWER_AGE: Duration = Duration::from_millis(250);
 
 #[cfg(test)]
 mod tests;

@@ -29,7 +29,9 @@ use super::{
 use crate::{
     adapter::{Command, Connection, Script},
     connection::{
-        ConnectionState, Shards, is_declined, proxy, server_id,
+        ConnectionState, Shards, is_declined, proxy,
+        restarts::MAX_ANSWER_AGE,
+        server_id,
         session::{self, Session},
     },
     requests::Exchange,
@@ -39,13 +41,15 @@ impl<C: Connection> Node<C> {
     /// Executes `request`. A lock is only granted by a server that isn't paused, and that has
     /// identified itself recently. A restore is exempt, because it only counts once it's extended.
     pub(super) async fn call_with_head_start(&self, request: &Request) -> Result<Reply, NodeError> {
+        let fresh_from = self.freshness_needed(request);
         let sent = self.send(request).await;
         let reply = sent.inspect_err(|_| self.record_failure(request))?;
-        if self.record_reply(request, &reply) {
+        let is_doubtful = fresh_from.is_some() && matches!(reply.vote, Vote::Granted { .. });
+        if self.record_reply(request, &reply) && !is_doubtful {
             return Ok(reply);
         }
         // The rare paths are boxed to keep every request's future small.
-        let confirmed = Box::pin(self.confirm_grant(request, reply)).await;
+        let confirmed = Box::pin(self.confirm_grant(request, reply, fresh_from)).await;
         // The key was set, so use `Delivery::Unknown` to make the client release it.
         confirmed.map_err(|error| error.with_delivery(Delivery::Unknown))
     }
@@ -127,24 +131,41 @@ impl<C: Connection> Node<C> {
         }
     }
 
-    /// Makes the next acquire ask again after one wasn't granted, if the server is of a kind that is
-    /// known to be replaced without closing a connection.
     fn record_failure(&self, request: &Request) {
-        if matches!(request.operation, Operation::Acquire { .. })
-            && (self.config.connector.is_cluster() || self.sees_through_proxy())
-        {
+        if self.asks_after_refusals(request) {
             self.restarts.on_refusal(request.resource());
         }
     }
 
+    /// Returns the current time if a grant of `request` needs an answer that arrives after it.
+    fn freshness_needed(&self, request: &Request) -> Option<Instant> {
+        let is_needed =
+            self.asks_after_refusals(request) && self.restarts.take_refusal(request.resource());
+        is_needed.then(Instant::now)
+    }
+
+    /// Returns `true` for an acquire on a kind of server that is known to be replaced without closing
+    /// a connection.
+    fn asks_after_refusals(&self, request: &Request) -> bool {
+        matches!(request.operation, Operation::Acquire { .. })
+            && !request.is_restore
+            && (self.restarts.is_cluster || self.sees_through_proxy())
+    }
+
     /// Waits for the server to identify itself. If it has restarted, either process may have made
     /// the grant, so the acquire is sent again after the pause.
-    async fn confirm_grant(&self, request: &Request, grant: Reply) -> Result<Reply, NodeError> {
-        if self.is_unchanged(request.resource()).await? {
+    async fn confirm_grant(
+        &self,
+        request: &Request,
+        grant: Reply,
+        fresh_from: Option<Instant>,
+    ) -> Result<Reply, NodeError> {
+        if self.is_unchanged(request.resource(), fresh_from).await? {
             return Ok(grant);
         }
         let reply = self.send(request).await?;
-        if self.record_reply(request, &reply) || self.is_unchanged(request.resource()).await? {
+        if self.record_reply(request, &reply) || self.is_unchanged(request.resource(), None).await?
+        {
             return Ok(reply);
         }
         let error = NodeError::new(Arc::clone(&self.config.label), FailureKind::Closed);
@@ -152,8 +173,14 @@ impl<C: Connection> Node<C> {
     }
 
     /// Waits for an answer that covers a grant of `key`, and returns `false` if it reveals a pause.
-    async fn is_unchanged(&self, key: &Resource) -> Result<bool, NodeError> {
-        let granted_at = Instant::now();
+    /// With `fresh_from`, an answer from before that time doesn't count.
+    async fn is_unchanged(
+        &self,
+        key: &Resource,
+        fresh_from: Option<Instant>,
+    ) -> Result<bool, NodeError> {
+        let now = Instant::now();
+        let granted_at = fresh_from.map_or(now, |at| now.max(at + MAX_ANSWER_AGE));
         let answered = async {
             loop {
                 let answered = self.restarts.next_answer();
