@@ -111,8 +111,14 @@ fn slots_that_pass_to_a_new_process_are_paused_and_checked() {
         }
         let case = format!("{before:?} to {after:?}, hiding {hidden:?}");
         assert!(outcome.is_checked && outcome.is_reported, "{case}");
-        for (process, is_paused) in after.iter().zip(outcome.is_paused) {
-            assert_eq!(is_paused, is_new(process), "process {process}: {case}");
+        for (slot, process) in after.iter().enumerate() {
+            // One of several new processes may have been added, if its slots come from a survivor.
+            let is_only_new = after.iter().all(|other| other == process || !is_new(other));
+            let is_orphaned = !after.contains(&before[slot]);
+            if !is_new(process) || is_only_new || is_orphaned {
+                let is_paused = outcome.is_paused[slot];
+                assert_eq!(is_paused, is_new(process), "slot {slot}: {case}");
+            }
         }
     });
 }
