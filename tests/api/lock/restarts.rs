@@ -160,13 +160,18 @@ async fn restart_of_one_of_three_nodes_delays_nothing_and_loses_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn short_lock_survives_a_restart_while_another_node_hangs() {
-    let nodes = Nodes::new(3);
-    let guard = with_defaults(&nodes).lock("r").ttl(SECOND).await.unwrap();
-    sleep(100 * MS).await;
-    nodes.memory(1).hang();
-    restart_empty(&nodes, 0);
-    sleep(5 * SECOND).await;
-    guard.check().unwrap();
+    for (age, hangs_after) in (0..17).flat_map(|step| [0, 100].map(|after| (step * 20, after))) {
+        let nodes = Nodes::new(3);
+        let guard = with_defaults(&nodes).lock("r").ttl(SECOND).await.unwrap();
+        sleep(age * MS).await;
+        restart_empty(&nodes, 0);
+        if hangs_after > 0 {
+            sleep(hangs_after * MS).await;
+        }
+        nodes.memory(1).hang();
+        sleep(5 * SECOND).await;
+        assert!(guard.is_valid(), "{age} ms, {hangs_after} ms");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -193,12 +198,21 @@ async fn only_a_restart_check_restores_a_key_without_waiting_for_a_silent_node()
 /// If the holder had been frozen through both restarts, a rival could have had its lock.
 #[tokio::test(start_paused = true)]
 async fn restored_key_does_not_hide_that_a_slower_node_has_restarted_too() {
-    for delay in [50 * MS, 900 * MS] {
+    let locks = [
+        (10 * SECOND, Renewal::default(), SECOND),
+        (2 * SECOND, Renewal::default(), 500 * MS),
+        (10 * SECOND, Renewal::off(), 7 * SECOND),
+    ];
+    let cases = [50 * MS, 800 * MS].map(|delay| locks.map(|lock| (delay, lock)));
+    for (delay, (ttl, renewal, age)) in cases.into_iter().flatten() {
         let nodes = Nodes::new(3);
-        let guard = with_defaults(&nodes).lock("r").await.unwrap();
-        sleep(SECOND).await;
+        let lock = with_defaults(&nodes).lock("r").ttl(ttl).renewal(renewal);
+        let guard = lock.await.unwrap();
+        sleep(age).await;
         nodes.memory(1).crash_with_data_loss();
         restart_empty(&nodes, 0);
+        // This restores the key before the check has begun.
+        guard.extend(ttl).await.unwrap_err();
         sleep(delay).await;
         assert_eq!(nodes.memory(0).keys().len(), 1);
         nodes.memory(1).restart();
@@ -206,7 +220,7 @@ async fn restored_key_does_not_hide_that_a_slower_node_has_restarted_too() {
         sleep(100 * MS).await;
         nodes.memory(1).resume();
         sleep(MS).await;
-        assert!(!guard.is_valid(), "{delay:?}");
+        assert!(!guard.is_valid(), "{delay:?}, {ttl:?}, {renewal:?}");
     }
 }
 
