@@ -55,6 +55,8 @@ struct Master {
     paused_until: Option<Instant>,
     /// Grants that arrive by this time are known to come from the known process.
     vouched_until: Option<Instant>,
+    /// When a heartbeat was last answered or rejected, or a handshake last identified it.
+    heard_at: Option<Instant>,
     /// When the last heartbeat was sent, and whether it has yet to be answered.
     asked_at: Option<Instant>,
     is_asking: bool,
@@ -97,6 +99,7 @@ impl Restarts {
             }
             if identity.id().is_some() {
                 master.vouched_until = Some(now + MAX_ANSWER_AGE);
+                master.heard_at = Some(now);
                 master.is_asking = false;
             }
             state.masters.push(master);
@@ -134,9 +137,17 @@ impl Restarts {
     }
 
     /// Returns `true` if a grant of `key` that arrived at `granted_at` needs no further heartbeat.
-    pub(crate) fn vouches_for(&self, key: &Resource, granted_at: Instant) -> bool {
+    /// With `fresh_from`, an answer from before that time doesn't count.
+    pub(crate) fn vouches_for(
+        &self,
+        key: &Resource,
+        granted_at: Instant,
+        fresh_from: Option<Instant>,
+    ) -> bool {
         let mut state = locked(&self.state);
-        let is_vouched = |master: &mut Master| master.vouched_until >= Some(granted_at);
+        let is_vouched = |master: &mut Master| {
+            master.vouched_until >= Some(granted_at) && master.heard_at >= fresh_from
+        };
         state.is_anonymous() || self.master(&mut state, key).is_none_or(is_vouched)
     }
 
@@ -202,6 +213,7 @@ impl Restarts {
         };
         let is_expected = id.is_none() || id == master.known.id;
         master.vouched_until = is_expected.then(|| Instant::now() + MAX_ANSWER_AGE);
+        master.heard_at = Some(Instant::now());
         // After an unexpected answer, the handshake has the last word.
         master.is_asking = !is_expected;
         let is_news = !is_known && master.stand_in.map(|(last, _)| last) != id;
@@ -222,6 +234,7 @@ impl Restarts {
     pub(crate) fn on_declined(&self, key: &Resource, asked_at: Instant) {
         self.update(key, |master| {
             master.vouched_until = Some(asked_at);
+            master.heard_at = Some(Instant::now());
             master.is_asking = false;
         });
         self.answered.notify_waiters();
@@ -338,7 +351,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long an answer covers new grants, so only a quicker change of server can skip the pause. The
 /// margin over [`INTERVAL`] keeps a busy client from waiting for a heartbeat that is slightly late.
-pub(crate) const MAX_ANSWER_AGE: Duration = Duration::from_millis(250);
+const MAX_ANSWER_AGE: Duration = Duration::from_millis(250);
 
 #[cfg(test)]
 mod tests;

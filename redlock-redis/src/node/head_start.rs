@@ -29,9 +29,7 @@ use super::{
 use crate::{
     adapter::{Command, Connection, Script},
     connection::{
-        ConnectionState, Shards, is_declined, proxy,
-        restarts::MAX_ANSWER_AGE,
-        server_id,
+        ConnectionState, Shards, is_declined, proxy, server_id,
         session::{self, Session},
     },
     requests::Exchange,
@@ -173,18 +171,16 @@ impl<C: Connection> Node<C> {
     }
 
     /// Waits for an answer that covers a grant of `key`, and returns `false` if it reveals a pause.
-    /// With `fresh_from`, an answer from before that time doesn't count.
     async fn is_unchanged(
         &self,
         key: &Resource,
         fresh_from: Option<Instant>,
     ) -> Result<bool, NodeError> {
-        let now = Instant::now();
-        let granted_at = fresh_from.map_or(now, |at| now.max(at + MAX_ANSWER_AGE));
+        let granted_at = Instant::now();
         let answered = async {
             loop {
                 let answered = self.restarts.next_answer();
-                if self.restarts.vouches_for(key, granted_at) {
+                if self.restarts.vouches_for(key, granted_at, fresh_from) {
                     return;
                 }
                 if self.restarts.claim_early_beat(key) {

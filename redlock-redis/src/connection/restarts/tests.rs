@@ -140,7 +140,7 @@ async fn declined_heartbeat_only_covers_earlier_grants() {
     let asked_at = Instant::now();
     advance(MS).await;
     restarts.on_declined(&key(0), asked_at);
-    assert!(restarts.vouches_for(&key(0), asked_at));
+    assert!(restarts.vouches_for(&key(0), asked_at, Some(asked_at)));
     assert!(!restarts.on_grant(&key(0), ttl(2000)));
 }
 
