@@ -25,7 +25,7 @@ pub(super) struct Ledger {
     grants: BTreeMap<Vec<u8>, Grant>,
     /// How many extensions of each token have been executed.
     extensions: BTreeMap<Vec<u8>, usize>,
-    /// The number of commands by process, server and second.
+    /// The number of commands sent, by process, server and second.
     commands: BTreeMap<(usize, usize, u64), u32>,
 }
 

@@ -201,6 +201,7 @@ impl Connection for FakeConnection {
     async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
         let Link { world, latency, .. } = &self.link;
         let server = self.route(command)?;
+        world.lock().count_command(self.link.process, server);
         let args = command.arguments().map(|arg| str::from_utf8(arg).unwrap());
         let (reply, replied) = oneshot::channel();
         let sent = Sent {

@@ -206,7 +206,6 @@ impl World {
         call: &Call,
     ) -> Result<Value, ClientError> {
         let now = self.now();
-        self.count_command(process, server);
         let has = |condition| self.history.has(condition, now);
         if has(Condition::Down(server)) {
             return Err(match self.topology {
