@@ -18,6 +18,17 @@ pub(super) fn schedule(world: &SharedWorld) -> Duration {
     let replaces_servers = random.chance(0.8);
     let mut start = START + SECOND;
     let mut calm_at = start;
+    // Links that are cut from the outset put the first locks on a bare majority.
+    let nodes = world.topology.nodes();
+    for _ in 0..index(random, HOSTS * (nodes / 2) + 1) {
+        let host = index(random, HOSTS);
+        let server = index(random, nodes);
+        let duration = random.between(2 * SECOND, 8 * SECOND);
+        world
+            .lock()
+            .impose(Condition::Cut { host, server }, duration);
+        calm_at = calm_at.max(START + duration);
+    }
     for _ in 0..1 + up_to(random, 4) {
         start += random.between(Duration::ZERO, 2 * SECOND);
         let is_replacement = replaces_servers && random.chance(0.5);

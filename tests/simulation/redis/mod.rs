@@ -74,8 +74,9 @@ pub(crate) fn run(recorder: &Recorder, topology: Topology) {
     runtime.block_on(async {
         let world = SharedWorld::new(recorder, topology);
         let calm_at = faults::schedule(&world);
+        let choices = process::draw_choices(&world);
         let hosts = (0..process::HOSTS)
-            .map(|host| tokio::spawn(process::run_host(world.clone(), host, calm_at)));
+            .map(|host| tokio::spawn(process::run_host(world.clone(), host, choices, calm_at)));
         for result in join_all(hosts).await {
             result.unwrap();
         }

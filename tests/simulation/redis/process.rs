@@ -21,13 +21,37 @@ use crate::harness::{Kind, MS, SECOND, index, up_to};
 
 pub(super) const HOSTS: usize = 4;
 
+/// The locks that the processes compete for, each with its names.
+type Choices = &'static [&'static [&'static str]];
+
+/// Draws the locks of a run. The fewer there are, the likelier a rival is waiting for each.
+pub(super) fn draw_choices(world: &SharedWorld) -> Choices {
+    // The first two are on other masters of a cluster.
+    const ALL: Choices = &[&["{b}"], &["{c}"], &["{a}1"], &["{a}1", "{a}2"], &["{a}2"]];
+    let first = match world.topology {
+        Topology::Cluster => 0,
+        _ => 2,
+    };
+    let random = world.random();
+    if random.chance(0.5) {
+        return &ALL[first..];
+    }
+    let only = first + index(random, ALL.len() - first);
+    &ALL[only..=only]
+}
+
 /// Runs processes until the faults have ended at `calm_at`, and checks that the last one can still
 /// acquire a lock.
-pub(super) async fn run_host(world: SharedWorld, index: usize, calm_at: Duration) {
+pub(super) async fn run_host(
+    world: SharedWorld,
+    index: usize,
+    choices: Choices,
+    calm_at: Duration,
+) {
     let host = Host { world, index };
     let processes = async {
         loop {
-            let process = Process::start(&host);
+            let process = Process::start(&host, choices);
             let tasks = (0..process.tasks).map(|_| process.run_task(calm_at));
             tokio::select! {
                 biased;
@@ -56,10 +80,11 @@ struct Process {
     nodes: Vec<Node<FakeConnection>>,
     ttl: Duration,
     tasks: u32,
+    choices: Choices,
 }
 
 impl Process {
-    fn start(host: &Host) -> Self {
+    fn start(host: &Host, choices: Choices) -> Self {
         let world = host.world.clone();
         let random = world.random();
         let tasks = 1 + u32::from(random.chance(0.3));
@@ -96,6 +121,7 @@ impl Process {
             nodes,
             ttl,
             tasks,
+            choices,
         }
     }
 
@@ -122,13 +148,7 @@ impl Process {
     /// Waits for a random lock, either in its queue or by trying repeatedly.
     async fn acquire(&self, max_wait: Duration) -> Option<Guard> {
         let random = self.world.random();
-        // The last two names are on other masters of a cluster.
-        let choices: [&[&str]; 5] = [&["{a}1"], &["{a}2"], &["{a}1", "{a}2"], &["{b}"], &["{c}"]];
-        let count = match self.world.topology {
-            Topology::Cluster => 5,
-            _ => 3,
-        };
-        let names = choices[index(random, count)];
+        let names = self.choices[index(random, self.choices.len())];
         let lock = || -> Lock { self.redlock.lock_all(names.iter().copied()) };
         if random.chance(0.5) {
             return lock().timeout(max_wait).await.ok();
