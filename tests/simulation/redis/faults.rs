@@ -12,7 +12,8 @@ use super::{
 use crate::harness::{MS, SECOND, index, up_to};
 
 /// Schedules the faults of a run, and returns a time by which all of them have ended.
-pub(super) fn schedule(world: &SharedWorld) -> Duration {
+/// In a cluster, most of them strike the master of `key`.
+pub(super) fn schedule(world: &SharedWorld, key: &'static str) -> Duration {
     let random = world.random();
     // The checks for false alarms need runs in which no server is replaced.
     let replaces_servers = random.chance(0.8);
@@ -41,11 +42,12 @@ pub(super) fn schedule(world: &SharedWorld) -> Duration {
         let world = world.clone();
         tokio::spawn(async move {
             world.sleep_until(start).await;
+            let server = world.lock().draw_server(key);
             if is_replacement {
-                world.lock().replace_server(duration);
+                world.lock().replace_server(server, duration);
                 world.server_ended.notify_waiters();
             } else {
-                disrupt(&world, duration).await;
+                disrupt(&world, server, duration).await;
             }
         });
     }
@@ -53,10 +55,9 @@ pub(super) fn schedule(world: &SharedWorld) -> Duration {
 }
 
 /// Injects a fault that loses no data.
-async fn disrupt(shared: &SharedWorld, duration: Duration) {
+async fn disrupt(shared: &SharedWorld, server: usize, duration: Duration) {
     let random = shared.random();
     let host = index(random, HOSTS);
-    let server = index(random, shared.lock().servers.len());
     let kinds = match shared.topology {
         Topology::Cluster => 12,
         _ => 6,
@@ -94,6 +95,13 @@ async fn migrate(shared: &SharedWorld, to: usize, duration: Duration) {
 }
 
 impl World {
+    fn draw_server(&self, key: &str) -> usize {
+        match self.topology {
+            Topology::Cluster if self.random().chance(0.6) => self.owners[range_of(key)],
+            _ => index(self.random(), self.servers.len()),
+        }
+    }
+
     fn impose(&mut self, condition: Condition, duration: Duration) {
         self.log(format_args!("{condition:?} for {duration:?}"));
         let now = self.now();
@@ -125,16 +133,15 @@ impl World {
     }
 
     /// Restarts a server or promotes its replica, with an outage of about `downtime`.
-    fn replace_server(&mut self, downtime: Duration) {
+    fn replace_server(&mut self, server: usize, downtime: Duration) {
         let now = self.now();
         let random = self.random();
-        let server = index(random, self.servers.len());
         let unavailable = [Condition::Down(server), Condition::Starting(server)];
         if self.history.end_of(&unavailable, now).is_some() {
             return;
         }
         let up_at = now + whole_millis(downtime);
-        let is_promotion = random.chance(0.3);
+        let is_promotion = random.chance(0.4);
         let is_loading = !is_promotion && random.chance(0.2);
         // The probability that each lock survives.
         let survival = match is_promotion || is_loading {

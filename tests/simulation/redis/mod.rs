@@ -73,8 +73,8 @@ pub(crate) fn run(recorder: &Recorder, topology: Topology) {
     let runtime = builder.enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
         let world = SharedWorld::new(recorder, topology);
-        let calm_at = faults::schedule(&world);
         let choices = process::draw_choices(&world);
+        let calm_at = faults::schedule(&world, choices[0][0]);
         let hosts = (0..process::HOSTS)
             .map(|host| tokio::spawn(process::run_host(world.clone(), host, choices, calm_at)));
         for result in join_all(hosts).await {
