@@ -87,12 +87,6 @@ impl<'a> Timetable<'a> {
 
     /// Schedules the retry of a renewal or restart check that failed at `failed_at`.
     pub(super) fn plan_retry(&mut self, failed_at: Moment, jitter: u32) {
-        // An earlier retry couldn't count a restored key, and might still be waiting once it can.
-        let failed_at = if self.state.discounted(failed_at).is_empty() {
-            failed_at
-        } else {
-            self.state.restores_count_at
-        };
         let retry_at = match self.lock.settings.renewal {
             Some(schedule) => schedule.retry_after_failure(failed_at, jitter),
             None => failed_at.saturating_add(CHECK_RETRY_DELAY),

@@ -225,6 +225,20 @@ async fn restored_key_does_not_hide_that_a_slower_node_has_restarted_too() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn key_that_goes_missing_again_is_restored_within_the_head_start() {
+    let nodes = Nodes::new(3);
+    let guard = with_defaults(&nodes).lock("r").await.unwrap();
+    sleep(SECOND).await;
+    nodes.memory(1).crash();
+    restart_empty(&nodes, 0);
+    sleep(10 * MS).await;
+    // This is as if the first restore had failed.
+    nodes.memory(0).evict(guard.resource());
+    sleep(RestartPolicy::HEAD_START / 2).await;
+    assert_eq!(nodes.memory(0).keys().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn slow_vote_decides_a_restart_check_despite_the_restored_key() {
     for has_key in [true, false] {
         let nodes = Nodes::new(3);
