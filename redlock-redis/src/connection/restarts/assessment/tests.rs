@@ -114,7 +114,9 @@ fn slots_that_pass_to_a_new_process_are_paused_and_checked() {
         for (slot, process) in after.iter().enumerate() {
             // One of several new processes may have been added, if its slots come from a survivor.
             let is_only_new = after.iter().all(|other| other == process || !is_new(other));
-            let is_orphaned = !after.contains(&before[slot]);
+            // While a successor hides its ID, its predecessor looks like a survivor too.
+            let is_disguised = hidden.is_some_and(|(hidden, _)| is_new(&hidden));
+            let is_orphaned = !after.contains(&before[slot]) && !is_disguised;
             if !is_new(process) || is_only_new || is_orphaned {
                 let is_paused = outcome.is_paused[slot];
                 assert_eq!(is_paused, is_new(process), "slot {slot}: {case}");
