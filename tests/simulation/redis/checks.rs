@@ -161,7 +161,9 @@ impl World {
         for index in 0..self.ledger.holds.len() {
             let old = &self.ledger.holds[index];
             let conflicts = resources.iter().any(|key| old.resources.contains(key));
-            if !(conflicts && old.signal.is_valid() && guard.is_valid()) {
+            // A guard is judged by its first rival, who may also have kept it from restoring a key.
+            let is_intact = old.signal.is_valid() && old.superseded_at.is_none();
+            if !(conflicts && is_intact && guard.is_valid()) {
                 continue;
             }
             // Either of the two may be the one whose key was lost.

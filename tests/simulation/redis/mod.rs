@@ -81,6 +81,9 @@ pub(crate) fn run(recorder: &Recorder, topology: Topology) {
             result.unwrap();
         }
         checks::check_leftovers(&world).await;
+        // The ledger's locks refer back to the world, so the two would never be freed.
+        let ledger = std::mem::take(&mut world.lock().ledger);
+        drop(ledger);
     });
 }
 
