@@ -103,7 +103,7 @@ async fn resources_on_all_masters_can_be_locked() {
     for (server, monitor) in cluster.iter().zip(monitors) {
         assert!(server.calls("evalsha").unwrap() > 0);
         let mut fallbacks = monitor.finish(server).unwrap();
-        fallbacks.retain(|line| line.contains(r#""EVAL""#) && !line.contains("'INFO', 'server'"));
+        fallbacks.retain(|line| line.contains(r#""EVAL""#) && !line.contains("pcall('INFO'"));
         assert_eq!(fallbacks, [""; 0]);
     }
     assert!(node.info().server_id().is_some());
