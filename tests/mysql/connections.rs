@@ -7,11 +7,13 @@ use futures::{TryStreamExt, future::join_all};
 use redlocks::{
     mysql::MySqlStore,
     node::{FailureKind, LockNode, Vote},
+    records::RecordNode,
 };
 use redlocks_tests::{
     mysql::{MySql, MySqlOptions},
     server::reissue_as_version_1,
 };
+use sqlx::{Connection, MySqlConnection};
 use tokio::time::{sleep, timeout};
 
 use crate::support::{
@@ -182,6 +184,50 @@ async fn node_reconnects_after_server_closes_idle_connections() {
     wait_until("the server closes the connections", are_closed).await;
     server.sql("SET GLOBAL wait_timeout = DEFAULT").unwrap();
     assert_eq!(acquire(&node, "b", "mine").await.unwrap(), Vote::granted());
+}
+
+#[tokio::test]
+async fn calls_share_the_only_connection_that_the_user_may_open() {
+    let server = MySql::start().unwrap();
+    let url = create_user(&server, "ALL");
+    server
+        .sql("ALTER USER app WITH MAX_USER_CONNECTIONS 1")
+        .unwrap();
+    let node = open(&url);
+    assert_concurrent_calls_succeed(&node).await;
+
+    // Without a connection to share, the refusal is reported.
+    let error = acquire(&open(&url), "a", "mine").await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+    assert!(
+        error.to_string().contains("max_user_connections"),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn calls_share_the_open_connection_while_the_server_is_full() {
+    let options = MySqlOptions::new().set("max_connections", "10");
+    let server = options.start().unwrap();
+    let url = create_user(&server, "ALL");
+    let node = open(&url);
+    assert_eq!(acquire(&node, "a", "mine").await.unwrap(), Vote::granted());
+    let mut others = Vec::new();
+    let refusal = loop {
+        match MySqlConnection::connect(&url).await {
+            Ok(connection) => others.push(connection),
+            Err(error) => break error.to_string(),
+        }
+    };
+    assert!(refusal.contains("Too many connections"), "{refusal}");
+    assert_concurrent_calls_succeed(&node).await;
+}
+
+async fn assert_concurrent_calls_succeed(node: &RecordNode) {
+    let call = async |number| acquire(node, &format!("lock-{number}"), "mine").await;
+    for vote in join_all((0..50).map(call)).await {
+        assert_eq!(vote.unwrap(), Vote::granted());
+    }
 }
 
 #[tokio::test]

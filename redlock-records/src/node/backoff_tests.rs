@@ -45,6 +45,8 @@ enum Health {
     /// Every swap fails with a conflict.
     Contended,
     UntrustedCertificate,
+    /// The server refuses new connections.
+    Full,
 }
 
 impl Server {
@@ -88,6 +90,7 @@ impl RecordStore for Address {
             Ok(Health::UntrustedCertificate) => {
                 Err(NodeError::new("store", FailureKind::Misconfigured))
             }
+            Ok(Health::Full) => Err(NodeError::new("store", FailureKind::Rejected)),
             result => {
                 let server = ScopeGuard::into_inner(handshake);
                 result.map(|_| Box::new(server) as _)
@@ -378,6 +381,36 @@ async fn swap_conflict_does_not_consume_the_attempt_after_backoff() {
     process.lock().await.unwrap_err();
     process.server.set(Health::Healthy);
     process.lock().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_share_an_open_connection_in_order_while_the_server_is_full() {
+    let process = Process::new(Health::Healthy);
+    process.lock().await.unwrap();
+    process.server.set(Health::Full);
+    let finish = async |_| process.lock().await.map(|_| Instant::now()).unwrap();
+    let finished = join_all((0..30).map(finish)).await;
+    // Only the first few requests race, for the refusals.
+    assert!(finished[MAX_CONNECTIONS..].is_sorted(), "{finished:?}");
+
+    let sweep = async { process.pool.get().await.sweep(1).await };
+    let (locked, swept) = tokio::join!(process.lock(), sweep);
+    locked.unwrap();
+    swept.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_for_a_shared_connection_ends_when_it_breaks() {
+    let process = Process::new(Health::Healthy);
+    process.lock().await.unwrap();
+    process.server.set(Health::Full);
+    let crash = async {
+        sleep(ROUND_TRIP / 2).await;
+        process.server.set(Health::Down);
+    };
+    let requests = timeout(SECOND, join_all((0..8).map(|_| process.lock())));
+    let (results, ()) = tokio::join!(requests, crash);
+    assert!(results.unwrap().iter().all(Result::is_err));
 }
 
 const SECOND: Duration = Duration::from_secs(1);
