@@ -51,9 +51,21 @@ fn url_errors_describe_problem_without_leaking_url(adapter: Adapter) {
         ("redis://:%FFsecret@h", UrlProblem::Settings),
         #[cfg(unix)]
         ("unix:///path?db=secret", UrlProblem::SocketPath),
+        #[cfg(unix)]
+        ("unix:///:secret@/run/r.sock", UrlProblem::SocketCredentials),
     ] {
         assert_url_problem(url, adapter.try_open(url).unwrap_err(), problem);
     }
+}
+
+#[tokio::test]
+#[cfg(unix)]
+async fn password_that_the_applications_client_took_for_a_socket_path_is_not_shown() {
+    let client = redis::Client::open("unix:///:secret@/nonexistent/r.sock").unwrap();
+    let node = RedisNode::new(client).unwrap();
+    let error = node.check().await.unwrap_err().to_string();
+    assert!(error.contains("/nonexistent/r.sock"), "{error}");
+    assert!(!error.contains("secret"), "{error}");
 }
 
 each_adapter!(url_without_password_authenticates_as_its_user);
