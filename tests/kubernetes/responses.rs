@@ -146,6 +146,15 @@ async fn http_failures_give_clear_errors_without_leaking_server_message() {
 }
 
 #[tokio::test]
+async fn full_etcd_is_transient_and_names_the_quota() {
+    let body = r#"{"message": "etcdserver: mvcc: database space exceeded"}"#;
+    let (node, _) = serve(move |_| response("500 Internal Server Error", body)).await;
+    let error = acquire_error(&node).await;
+    assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+    assert!(error.to_string().contains("space quota"), "{error}");
+}
+
+#[tokio::test]
 async fn missing_rbac_permission_is_transient_and_names_verb_and_role() {
     let refusal = r#"{"message": "cannot get resource"}"#;
     let (node, _) = serve(move |_| response("403 Forbidden", refusal)).await;
