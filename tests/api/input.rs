@@ -37,6 +37,17 @@ fn lookalike_key_prefix_is_rejected() {
         "a\0",
         "app: # live",
         "app: #live",
+        "shop:  #prod",
+        "shop/ #prod",
+        "shop #prod",
+        "shop: #1",
+        "shop: #",
+        "team #1: #prod",
+        "\"shop:\" #prod",
+        "\"shop\":",
+        "'shop'/",
+        "eu:\"shop\":",
+        "eu:\u{feff}shop:",
     ] {
         assert!(matches!(build(prefix), Err(Error::Config(_))), "{prefix:?}");
     }

@@ -26,20 +26,24 @@ use crate::{
 };
 
 /// Names that look like `app:`, each with the cause that its error must give.
-const LOOKALIKES: [(&str, &str); 9] = [
+const LOOKALIKES: [(&str, &str); 13] = [
     ("app:\r", "a carriage return"),
     ("\u{feff}app:", "a byte order mark"),
     (" app:", "starts with a space"),
     ("app: ", "ends with a space"),
     ("\"app:\"", "a quotation mark"),
     ("'app:'", "a quotation mark"),
+    ("\"shop\":deploy", "a quotation mark"),
+    ("\"shop:\"deploy", "a quotation mark"),
+    ("deploy-'shop'", "a quotation mark"),
+    ("shop:\u{feff}deploy", "a byte order mark"),
     ("app:\t", "a tab"),
     ("app:\u{200b}", "U+200B"),
     ("app:\u{a0}", "U+00A0"),
 ];
 
 /// Names that contain special spaces, joiners or quotation marks as part of their spelling.
-const ORDINARY_NAMES: [&str; 10] = [
+const ORDINARY_NAMES: [&str; 14] = [
     "nightly report",
     "the users'",
     "say \"hi\"",
@@ -50,6 +54,10 @@ const ORDINARY_NAMES: [&str; 10] = [
     "PDF\u{200c}ها",
     "അവന്\u{200d}",
     "'s-Hertogenbosch",
+    "'s-Hertogenbosch/Bob's",
+    "\"Heroes\" (1977).mkv",
+    "issue #12",
+    "user:{\"id\":\"a\"}",
 ];
 
 #[test]
@@ -112,12 +120,14 @@ fn trailing_comment_in_a_variable_is_rejected() {
         let error = run_with(url, &[(variable, value)], &["lock", "a", "10m"], 2).stderr;
         assert_contains(&error, &format!("{variable} contains a comment"));
     }
-    let prefix = [("REDLOCK_KEY_PREFIX", "app: #production")];
-    let error = run_with(url, &prefix, &["lock", "a", "10m"], 2).stderr;
-    assert_contains(&error, "REDLOCK_KEY_PREFIX contains a comment");
+    for prefix in ["app: #prod", "app:  #prod", "app/ #prod", "\"app:\" #prod"] {
+        let variables = [("REDLOCK_KEY_PREFIX", prefix)];
+        let error = run_with(url, &variables, &["lock", "a", "10m"], 2).stderr;
+        assert_contains(&error, "REDLOCK_KEY_PREFIX contains a comment");
+    }
     let nodes = &format!("{url} #production");
     let error = run(nodes, &["lock", "a", "10m"], 2).stderr;
-    assert_contains(&error, "remove the comment");
+    assert_contains(&error, "contains a comment");
 }
 
 #[test]

@@ -25,23 +25,27 @@ pub fn trim(text: &str) -> &str {
 ///
 /// # Errors
 ///
-/// Fails if `name` contains a control character, starts or ends with whitespace or an invisible
-/// character other than a joiner, or is enclosed in a pair of quotation marks. The message begins
-/// with `subject` and names the character, but doesn't quote `name`.
+/// Fails if `name` contains a control character or a byte order mark, starts or ends with
+/// whitespace or an invisible character other than a joiner, or has quotation marks around all or
+/// one of its parts. The message begins with `subject` and names the character, but doesn't quote
+/// `name`.
 pub fn check_name(subject: impl fmt::Display, name: &str) -> Result<(), ConfigError> {
     let is_stray = |character: &char| is_padding(*character) && !JOINERS.contains(character);
+    let is_banned = |character: &char| character.is_control() || *character == BOM;
     let is_enclosed = |&(open, close): &(char, char)| {
         name.strip_prefix(open)
             .is_some_and(|rest| rest.ends_with(close))
     };
-    let problem = if let Some(control) = name.chars().find(|character| character.is_control()) {
-        format!("contains {}: remove it", describe(control))
+    let problem = if let Some(banned) = name.chars().find(is_banned) {
+        format!("contains {}: remove it", describe(banned))
     } else if let Some(first) = name.chars().next().filter(is_stray) {
         format!("starts with {}: remove it", describe(first))
     } else if let Some(last) = name.chars().next_back().filter(is_stray) {
         format!("ends with {}: remove it", describe(last))
     } else if QUOTES.iter().any(is_enclosed) {
         "starts and ends with a quotation mark: remove the quotes".to_owned()
+    } else if QUOTES.iter().any(|quotes| has_quoted_part(name, *quotes)) {
+        "has a quotation mark at each end of one part: remove the quotes".to_owned()
     } else {
         return Ok(());
     };
@@ -53,10 +57,17 @@ pub fn check_name(subject: impl fmt::Display, name: &str) -> Result<(), ConfigEr
 ///
 /// # Errors
 ///
-/// Fails if `text` contains ` # ` or `: #`, so `shop: #prod` is rejected but `team #1:` is allowed.
-/// The message begins with `subject`, and doesn't quote `text`.
+/// Fails if `text` has a `#` after a space, unless it reads as part of a phrase such as `team #1:`
+/// or `chat #general:`. The message begins with `subject`, and doesn't quote `text`.
 pub fn check_no_comment(subject: impl fmt::Display, text: &str) -> Result<(), ConfigError> {
-    if text.contains(" # ") || text.contains(": #") {
+    let is_break = |character: char| character.is_whitespace() || character.is_ascii_punctuation();
+    let is_comment = |(at, mark): (usize, &str)| {
+        let (before, after) = (&text[..at], &text[at..][mark.len()..]);
+        let is_number = after.starts_with(|character: char| character.is_ascii_digit());
+        let is_tag = after.starts_with(char::is_alphabetic) && after.ends_with(SEPARATORS);
+        before.ends_with(is_break) || !(is_number || is_tag)
+    };
+    if text.match_indices(" #").any(is_comment) {
         return Err(ConfigError::new(format!(
             "{subject} contains a comment: move the comment to a line of its own"
         )));
@@ -107,6 +118,19 @@ impl fmt::Display for Quoted<'_> {
     }
 }
 
+/// Returns `true` if `name` looks like it was joined from a variable that kept its quotes, as with
+/// `"shop":deploy` or `"shop:"deploy`. In prose and JSON, quotes have spaces or brackets beside them.
+fn has_quoted_part(name: &str, (open, close): (char, char)) -> bool {
+    name.match_indices(open).any(|(at, quote)| {
+        let before = &name[..at];
+        let rest = &name[at..][quote.len()..];
+        (before.is_empty() || before.ends_with(SEPARATORS))
+            && rest.split_once(close).is_some_and(|(part, after)| {
+                after.is_empty() || after.starts_with(SEPARATORS) || part.ends_with([':', '/'])
+            })
+    })
+}
+
 /// Names a control or padding character for a message.
 fn describe(character: char) -> String {
     let kind = match character {
@@ -136,6 +160,9 @@ fn is_padding(character: char) -> bool {
 const JOINERS: [char; 2] = ['\u{200c}', '\u{200d}'];
 
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
+
+/// The characters that usually join the parts of a name.
+const SEPARATORS: [char; 5] = [':', '/', '.', '-', '_'];
 
 /// The byte order mark, which Windows editors put at the start of a file.
 const BOM: char = '\u{feff}';
