@@ -37,7 +37,7 @@ use super::{ServerUrl, UrlError, UrlProblem, UrlSettings};
 /// * Single-resource locks remain held during a slot migration. Fenced and multi-resource locks may
 ///   have to wait for the migration to finish, and a multi-resource lock that is already held can
 ///   be lost.
-/// * Don't create multiple nodes for the same cluster. This mistake isn't detected.
+/// * A cluster has one vote, so locking fails if you create multiple nodes for it.
 ///
 /// # Sentinels
 ///

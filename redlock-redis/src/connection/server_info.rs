@@ -13,6 +13,8 @@ use crate::adapter::{Address, cluster::Slots};
 pub(crate) struct ServerInfo {
     pub(crate) id: Option<ServerId>,
     pub(crate) eviction: Option<EvictionRisk>,
+    /// Whether the ACL has denied `INFO` since this handshake.
+    pub(crate) is_info_revoked: bool,
     /// Only set if the server may be a [proxy](super::proxy).
     pub(crate) shards: Option<Shards>,
     /// The server, or each master of a cluster.

@@ -242,7 +242,10 @@ impl<C: Connection> Node<C> {
         let id = match reply {
             Ok(info) => info.into_text().and_then(|info| server_id(&info)),
             // The server is up but may no longer say who it is, so waiting would only delay grants.
-            Err(error) if error.code() == Some("NOPERM") => None,
+            Err(error) if error.code() == Some("NOPERM") => {
+                locked(&self.server).is_info_revoked = true;
+                None
+            }
             Err(error) if is_declined(&error) || error.is_permanent() => {
                 return self.restarts.on_declined(&key, asked_at);
             }

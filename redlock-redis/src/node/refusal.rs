@@ -49,13 +49,22 @@ impl<C: Connection> Node<C> {
     }
 
     pub(super) fn eviction_warning(&self, server: &ServerInfo) -> Option<&'static str> {
-        match (server.eviction?, self.config.allows_eviction) {
-            (EvictionRisk::Evicts, false) => Some(REFUSED),
-            (EvictionRisk::Evicts, true) => Some(ALLOWED),
-            (_, false) => Some(UNKNOWN),
+        match (server.eviction, self.config.allows_eviction) {
+            (Some(EvictionRisk::Evicts), false) => Some(REFUSED),
+            (Some(EvictionRisk::Evicts), true) => Some(ALLOWED),
+            (Some(EvictionRisk::Denied), false) => Some(NO_INFO),
+            (Some(EvictionRisk::Unreported), false) => Some(UNKNOWN),
+            (None, false) => server.is_info_revoked.then_some(INFO_REVOKED),
             // The user has checked the policy, and nothing contradicts them.
             (_, true) => None,
         }
+    }
+
+    /// Allowing eviction also lifts the need for `INFO`, which the head start depends on.
+    pub(super) fn restart_warning(&self, server: &ServerInfo) -> Option<&'static str> {
+        let lacks_info = server.is_info_revoked || server.eviction == Some(EvictionRisk::Denied);
+        (lacks_info && self.config.allows_eviction && self.config.has_head_start())
+            .then_some(UNWATCHED)
     }
 }
 
@@ -77,7 +86,8 @@ const EVICTS: Advice = advice!(
 
 const DENIED: Advice = advice!(
     "cannot read the server's maxmemory-policy to rule out that it evicts held locks, because INFO \
-     was rejected: grant the user +info, or check that the policy is noeviction and opt out with ",
+     was rejected: grant the user +info; or check that the policy is noeviction, and accept that \
+     an undetected restart can give a lock two holders, with ",
     "allow_eviction=true",
     "allow_eviction()"
 );
@@ -97,6 +107,15 @@ const ALLOWED: &str = "may evict held locks when its memory is full, so a lock m
 
 const UNKNOWN: &str =
     "does not reveal whether it evicts held locks, so no locks are acquired on it";
+
+const NO_INFO: &str = "rejects INFO, which would reveal whether it evicts held locks, so no locks \
+    are acquired on it: grant the user +info";
+
+const INFO_REVOKED: &str = "no longer allows INFO, so a restart may go undetected, and new locks will \
+    be refused after the next reconnect: grant the user +info";
+
+const UNWATCHED: &str =
+    "rejects INFO, so an undetected restart can give a lock two holders: grant the user +info";
 
 /// How long a refusal stands before the next request makes the node check the server again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -15,7 +15,7 @@ use redlocks_tests::{
 
 use super::unsafe_servers::assert_misconfigured;
 use crate::support::{
-    HOUR, RECOVERY_TIMEOUT, assert_eventually,
+    HOUR, RECOVERY_TIMEOUT, advance_one_minute, assert_eventually,
     cluster::{grants_lock_on, name_on, partial_coverage_cluster},
     exists, grants_lock, reports_eviction, resource, token, ttl,
 };
@@ -266,12 +266,4 @@ async fn non_strict_node_tracks_eviction_policy_and_keeps_its_connection(adapter
         .await;
         assert_eq!(server.connections().unwrap(), connection);
     }
-}
-
-/// Advances the clock until the next settings check is due. The previous check must have completed,
-/// since that's when the node starts counting.
-async fn advance_one_minute() {
-    tokio::time::pause();
-    tokio::time::advance(Duration::from_secs(61)).await;
-    tokio::time::resume();
 }

@@ -3,5 +3,6 @@
 
 mod credentials;
 mod mutual_tls;
+mod permissions;
 mod settings;
 pub(crate) mod support;

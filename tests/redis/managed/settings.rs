@@ -8,7 +8,6 @@ use std::{
 use redlocks::{
     Error, Redlock,
     node::{FailureKind, NodeError},
-    observe::{Observer, Warning},
 };
 use redlocks_tests::{
     Adapter,
@@ -19,20 +18,11 @@ use redlocks_tests::{
 };
 use tokio::time::timeout;
 
-use super::support::redlock;
+use super::support::{Warnings, redlock};
 
 fn evicting_server() -> Server {
     let settings = ["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"];
     Options::new().persistent().args(settings).start().unwrap()
-}
-
-#[derive(Debug, Default)]
-struct Warnings(Mutex<Vec<String>>);
-
-impl Observer for Warnings {
-    fn warning(&self, warning: &Warning) {
-        self.0.lock().unwrap().push(warning.to_string());
-    }
 }
 
 /// Captures a `tracing` subscriber's output.
@@ -100,7 +90,7 @@ async fn eviction_policy_change_warns_after_reconnect(adapter: Adapter) {
         .timeout(TEST_TIMEOUT)
         .await
         .unwrap();
-    assert!(warnings.0.lock().unwrap().is_empty());
+    assert!(warnings.all().is_empty());
     for (name, value) in [("maxmemory", "100mb"), ("maxmemory-policy", "volatile-lru")] {
         server.cmd::<()>(&["CONFIG", "SET", name, value]).unwrap();
     }
@@ -112,7 +102,7 @@ async fn eviction_policy_change_warns_after_reconnect(adapter: Adapter) {
         guard.extend(TEST_TIMEOUT).await.is_ok()
     })
     .await;
-    assert_eq!(warnings.0.lock().unwrap().len(), 1);
+    assert_eq!(warnings.all().len(), 1);
 }
 
 each_adapter!(

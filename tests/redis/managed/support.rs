@@ -1,15 +1,32 @@
 //! Provides client and URL helpers for the managed Redis, Cluster and Sentinel tests.
 
-use std::time::Duration;
+use std::{sync::Mutex, time::Duration};
 
 use redlocks::{
     Redlock,
     node::{LockNode, Ttl},
+    observe::{Observer, Warning},
 };
 use redlocks_tests::{
     adapter::TEST_TIMEOUT,
     server::{Cluster, Sentinel, Server},
 };
+
+/// Records the text of each warning.
+#[derive(Debug, Default)]
+pub(crate) struct Warnings(Mutex<Vec<String>>);
+
+impl Warnings {
+    pub(crate) fn all(&self) -> Vec<String> {
+        self.0.lock().unwrap().clone()
+    }
+}
+
+impl Observer for Warnings {
+    fn warning(&self, warning: &Warning) {
+        self.0.lock().unwrap().push(warning.to_string());
+    }
+}
 
 pub(crate) fn hour() -> Ttl {
     Ttl::new(Duration::from_secs(3600)).unwrap()

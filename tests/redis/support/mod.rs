@@ -30,6 +30,14 @@ pub(crate) fn reports_eviction(node: &impl LockNode) -> bool {
     node.info().risks().any(|(kind, _)| kind == "eviction")
 }
 
+/// Advances the clock until the next settings check is due. The previous check must have completed,
+/// since that's when the node starts counting.
+pub(crate) async fn advance_one_minute() {
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(61)).await;
+    tokio::time::resume();
+}
+
 pub(crate) fn is_paused(node: &dyn LockNode) -> bool {
     format!("{:?}", node.info()).contains("just started")
 }
