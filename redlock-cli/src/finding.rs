@@ -114,7 +114,7 @@ impl Kind {
     pub(crate) const fn is_restart_risk(self) -> bool {
         matches!(
             self,
-            Self::NoPersistence | Self::Appendfsync | Self::Restarted | Self::UndetectedRestarts
+            Self::NoPersistence | Self::Appendfsync | Self::Restarted
         )
     }
 

@@ -229,6 +229,10 @@ fn info_permission_is_not_requested_if_it_would_not_help() {
         let restarts = finding(&output, "risk [undetected-restarts]");
         assert!(restarts.contains(cause), "{restarts}");
         assert!(!output.stdout.contains("+info"), "{output:?}");
+        let mut doctor = redlock(&["doctor", "--quarantine", "1m", "--node", &fake.url()]);
+        let quarantined = CommandOutput::new(doctor.output().unwrap());
+        // A quarantine needs the `run_id` too, so it doesn't make this risk acceptable.
+        finding(&quarantined, "risk [undetected-restarts]: ");
         assert_noeviction_advice_mentions_caches(&output);
     }
 }
@@ -423,6 +427,11 @@ fn missing_acl_permissions_are_reported() {
             "{name}: {names:?}"
         );
     }
+    for permission in ["&redlocks:*", "+subscribe", "+scan"] {
+        assert!(allowed.stdout.contains(permission), "{allowed:?}");
+    }
+    let listed = run(&["list", "job:"]);
+    assert!(listed.stderr.contains("+scan"), "{listed:?}");
     assert!(!format!("{refused:?}{allowed:?}").contains("secret"));
     let wrong = urls[0].replace("secret", "mistaken");
     let wrong = redlock(&["doctor"])
