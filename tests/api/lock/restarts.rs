@@ -225,6 +225,49 @@ async fn restored_key_does_not_hide_that_a_slower_node_has_restarted_too() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn restored_key_does_not_hide_a_loss_from_a_lock_that_is_about_to_expire() {
+    for (ttl, outage) in [(10_000, 8000), (10_000, 8800), (2000, 600), (1200, 50)] {
+        let nodes = Nodes::new(3);
+        let guard = with_defaults(&nodes).lock("r").ttl(ttl * MS).await.unwrap();
+        sleep(MS).await;
+        nodes.memory(0).crash_with_data_loss();
+        nodes.memory(1).crash_with_data_loss();
+        sleep(outage * MS).await;
+        nodes.memory(0).restart();
+        sleep(900 * MS).await;
+        nodes.memory(1).restart();
+        sleep(MS).await;
+        assert!(!guard.is_valid(), "{ttl} ms, {outage} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_restored_on_a_node_that_has_not_restarted_counts_immediately() {
+    let nodes = Nodes::new(3);
+    let lock = with_defaults(&nodes).lock("r").renewal(Renewal::off());
+    let guard = lock.await.unwrap();
+    sleep(SECOND).await;
+    nodes.memory(0).evict(guard.resource());
+    nodes.memory(2).crash();
+    nodes.memory(1).crash();
+    nodes.memory(1).restart();
+    sleep(10 * MS).await;
+    guard.extend(10 * SECOND).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_lock_can_be_extended_by_hand_after_a_restart_while_another_node_hangs() {
+    let nodes = Nodes::new(3);
+    let lock = with_defaults(&nodes).lock("r").ttl(SECOND);
+    let guard = lock.renewal(Renewal::off()).await.unwrap();
+    sleep(100 * MS).await;
+    nodes.memory(1).hang();
+    restart_empty(&nodes, 0);
+    sleep(300 * MS).await;
+    guard.extend(SECOND).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn key_that_goes_missing_again_is_restored_within_the_head_start() {
     let nodes = Nodes::new(3);
     let guard = with_defaults(&nodes).lock("r").await.unwrap();
