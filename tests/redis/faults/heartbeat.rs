@@ -31,7 +31,10 @@ use tokio::{
 };
 
 use super::head_start::{client, wait_for_check};
-use crate::support::clock::{outlast_heartbeat, single_threaded_client, with_paced_clock};
+use crate::support::{
+    clock::{outlast_heartbeat, single_threaded_client, with_paced_clock},
+    is_paused,
+};
 
 /// Routes each command to a shard by its key, without calling itself a cluster. The first shard answers `INFO`. While a
 /// shard is down, its commands get an error reply.
@@ -204,6 +207,39 @@ async fn periodic_handshake_keeps_the_eviction_policy_if_info_fails() {
         rounds_after_handshake += u32::from(server.calls("script|load").unwrap() > before);
         sleep(STALE).await;
     }
+}
+
+#[tokio::test]
+async fn outage_behind_a_proxy_that_rejects_info_is_followed_by_a_pause() {
+    let server = Server::start_settled().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    fake.set_reply("INFO", FakeReply::Bytes(b"-unsupported command\r\n"));
+    for script in ["EVAL", "EVALSHA"] {
+        fake.set_reply(script, FakeReply::Bytes(b"-upstream failure\r\n"));
+    }
+    let node = Adapter::REDIS_RS.open(&fake.url()).allow_eviction();
+    let error = node.check().await.unwrap_err();
+    assert!(!error.kind().is_permanent(), "{error}");
+
+    fake.forward_all();
+    fake.set_reply("INFO", FakeReply::Bytes(b"-unsupported command\r\n"));
+    timeouts::wait_until("the node connects", async || node.check().await.is_ok()).await;
+    assert!(is_paused(&node));
+}
+
+#[tokio::test]
+async fn stall_that_no_caller_has_waited_out_causes_no_pause() {
+    let server = Server::start_settled().unwrap();
+    let connect_timeout = Duration::from_secs(2);
+    let node = Adapter::REDIS_RS.open(&server.url());
+    let node = node.connect_timeout(connect_timeout);
+    server.suspend();
+    assert!(node.check().now_or_never().is_none());
+    // This runtime has one thread, so the connection attempt's timer fires first.
+    sleep(2 * connect_timeout).await;
+    server.resume();
+    node.check().await.unwrap();
+    assert!(!is_paused(&node));
 }
 
 each_adapter!(node_sends_a_few_heartbeats_per_second_and_only_while_it_has_locks);
