@@ -119,7 +119,8 @@ impl fmt::Display for Quoted<'_> {
 }
 
 /// Returns `true` if `name` looks like it was joined from a variable that kept its quotes, as with
-/// `"shop":deploy` or `"shop:"deploy`. In prose and JSON, quotes have spaces or brackets beside them.
+/// `"shop":deploy` or `"shop:"deploy`. In prose and JSON, quotes have spaces or brackets beside
+/// them.
 fn has_quoted_part(name: &str, (open, close): (char, char)) -> bool {
     name.match_indices(open).any(|(at, quote)| {
         let before = &name[..at];

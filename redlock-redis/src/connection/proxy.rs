@@ -1,8 +1,9 @@
-//! Looks behind a proxy that presents itself as a cluster and serves every hash slot, as Envoy does.
+//! Looks behind a proxy that presents itself as a cluster and serves every hash slot, as Envoy
+//! does.
 //!
-//! Its own `INFO` is slow, may come from a replica or mix several shards, and fails while any of them
-//! is down. A script is routed by its key, so it reaches exactly one master. A cluster with a single
-//! shard looks the same as such a proxy, and is treated alike.
+//! Its own `INFO` is slow, may come from a replica or mix several shards, and fails while any of
+//! them is down. A script is routed by its key, so it reaches exactly one master. A cluster with a
+//! single shard looks the same as such a proxy, and is treated alike.
 
 use futures::future::join_all;
 

@@ -156,8 +156,8 @@ impl Restarts {
         self.answered.notified()
     }
 
-    /// Records an acquire that wasn't granted, so that the next one is only granted with a fresh answer. To a
-    /// waiter, a takeover by a replica that lacks the lock looks just like a release.
+    /// Records an acquire that wasn't granted, so that the next one is only granted with a fresh
+    /// answer. To a waiter, a takeover by a replica that lacks the lock looks just like a release.
     pub(crate) fn on_refusal(&self, key: &Resource) {
         self.update(key, |master| {
             // While a slot migrates, every extra heartbeat would cost a handshake.

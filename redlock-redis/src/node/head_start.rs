@@ -142,8 +142,8 @@ impl<C: Connection> Node<C> {
         is_needed.then(Instant::now)
     }
 
-    /// Returns `true` for an acquire on a kind of server that is known to be replaced without closing
-    /// a connection.
+    /// Returns `true` for an acquire on a kind of server that is known to be replaced without
+    /// closing a connection.
     fn asks_after_refusals(&self, request: &Request) -> bool {
         matches!(request.operation, Operation::Acquire { .. })
             && !request.is_restore

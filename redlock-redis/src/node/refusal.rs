@@ -1,5 +1,5 @@
-//! Refuses new locks if the server may lose them unnoticed: by evicting them, or in the restart of a
-//! shard behind a proxy.
+//! Refuses new locks if the server may lose them unnoticed: by evicting them, or in the restart of
+//! a shard behind a proxy.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Verifies the pause after a master restarts, in the cases where a real cluster or its client library
-//! keeps holders from checking their locks for longer than usual.
+//! Verifies the pause after a master restarts, in the cases where a real cluster or its client
+//! library keeps holders from checking their locks for longer than usual.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! Verifies locking behind a proxy that presents itself as a cluster, using real Redis servers and an
-//! imitation of Envoy.
+//! Verifies locking behind a proxy that presents itself as a cluster, using real Redis servers and
+//! an imitation of Envoy.
 
 use std::{
     sync::{

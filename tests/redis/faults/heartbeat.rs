@@ -36,8 +36,8 @@ use crate::support::{
     is_paused,
 };
 
-/// Routes each command to a shard by its key, without calling itself a cluster. The first shard answers `INFO`. While a
-/// shard is down, its commands get an error reply.
+/// Routes each command to a shard by its key, without calling itself a cluster. The first shard
+/// answers `INFO`. While a shard is down, its commands get an error reply.
 #[derive(Clone)]
 struct Gateway(Arc<[Shard]>);
 

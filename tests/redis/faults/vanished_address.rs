@@ -1,5 +1,5 @@
-//! Verifies that a holder gets past a TLS connection attempt to an address that drops packets, using
-//! a real server and a listener whose backlog is full.
+//! Verifies that a holder gets past a TLS connection attempt to an address that drops packets,
+//! using a real server and a listener whose backlog is full.
 
 use std::{
     future::pending,

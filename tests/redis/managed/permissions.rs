@@ -13,8 +13,8 @@ use redlocks_tests::{
 use super::support::Warnings;
 use crate::support::advance_one_minute;
 
-/// Starts a server that causes no warnings of its own. Returns it with the URL of a user who has all
-/// permissions except `denied`.
+/// Starts a server that causes no warnings of its own. Returns it with the URL of a user who has
+/// all permissions except `denied`.
 fn server_denying(denied: &str) -> (Server, String) {
     let rules = ["~*", "&*", "+@all", denied];
     let options = Options::new().persistent().user("u", "secret", rules);

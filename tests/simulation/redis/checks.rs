@@ -235,8 +235,8 @@ impl World {
         }
     }
 
-    /// Checks that there is a reason to pause: a server was replaced, or the process can't rule that
-    /// out because it didn't get through to one.
+    /// Checks that there is a reason to pause: a server was replaced, or the process can't rule
+    /// that out because it didn't get through to one.
     pub(super) fn on_pause(&mut self, process: usize) {
         self.recorder().saw("paused");
         let record = &self.ledger.processes[process];

@@ -114,8 +114,8 @@ impl Link {
         }
     }
 
-    /// Waits until the server that has to execute the command responds, and returns it. Like a client
-    /// library, this follows no redirection once the caller has given up.
+    /// Waits until the server that has to execute the command responds, and returns it. Like a
+    /// client library, this follows no redirection once the caller has given up.
     async fn follow_redirections(&self, mut server: usize, sent: &Sent) -> Option<usize> {
         let keys = &sent.call.keys;
         loop {

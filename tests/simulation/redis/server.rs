@@ -183,8 +183,8 @@ impl Server {
         ))
     }
 
-    /// Executes a call, for which `info` supplies what a script would read with `INFO`. Also returns
-    /// the vote of a lock request.
+    /// Executes a call, for which `info` supplies what a script would read with `INFO`. Also
+    /// returns the vote of a lock request.
     pub(super) fn execute(
         &mut self,
         call: &Call,

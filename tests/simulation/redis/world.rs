@@ -76,7 +76,8 @@ pub(super) struct World {
 pub(super) const RANGES: usize = 6;
 const RANGE_LEN: usize = 2731;
 
-/// The time at which a run starts, as in the other simulations. The servers have been up since zero.
+/// The time at which a run starts, as in the other simulations. The servers have been up since
+/// zero.
 pub(super) const START: Duration = Duration::from_secs(3600);
 
 impl SharedWorld {

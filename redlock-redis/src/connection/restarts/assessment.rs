@@ -64,7 +64,8 @@ pub(super) fn assess(known: &[KnownMaster], server: &ServerInfo, had_outage: boo
             None => has_vanished,
         };
         // A promoted replica, or a server that took a while to load its data, has been running for
-        // longer than holders have been able to use it. Its age only counts if nothing hints at that.
+        // longer than holders have been able to use it. Its age only counts if nothing hints at
+        // that.
         let pause = |min_age, is_suspect| {
             let least = if is_suspect {
                 HEAD_START
@@ -135,8 +136,8 @@ fn find_predecessors(known: &[KnownMaster], masters: &[MasterInfo]) -> Vec<Optio
     predecessors
 }
 
-/// The head start while another master of the cluster is unresponsive. A holder's client library then
-/// spends up to seven seconds reloading the slot map, and sends nothing else.
+/// The head start while another master of the cluster is unresponsive. A holder's client library
+/// then spends up to seven seconds reloading the slot map, and sends nothing else.
 const LONG_HEAD_START: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

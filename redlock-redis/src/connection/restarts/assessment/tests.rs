@@ -45,8 +45,8 @@ fn concealments() -> impl Iterator<Item = Option<(u16, Identity)>> {
     (0..4).flat_map(hide).chain([None])
 }
 
-/// What a client has concluded after it has seen `before`, and then `after` twice. The first look at
-/// `after` misses the `hidden` master.
+/// What a client has concluded after it has seen `before`, and then `after` twice. The first look
+/// at `after` misses the `hidden` master.
 struct Outcome {
     is_paused: [bool; 3],
     is_checked: bool,
@@ -83,7 +83,8 @@ fn observe(
 }
 
 fn for_each_change(mut check: impl FnMut(Layout, Layout, Option<(u16, Identity)>, Outcome)) {
-    // Either every process has its own address, as in a failover, or two share one, as in a restart.
+    // Either every process has its own address, as in a failover, or two share one, as in a
+    // restart.
     let ports: [fn(u16) -> u16; 2] = [|process| process, |process| process.min(2)];
     for before in layouts() {
         for after in layouts() {
