@@ -46,7 +46,9 @@ fn lookalike_key_prefix_is_rejected() {
         "\"shop:\" #prod",
         "\"shop\":",
         "'shop'/",
-        "eu:\"shop\":",
+        "\"shop\".",
+        "shop #prod only.",
+        "shop #2024 migration",
         "eu:\u{feff}shop:",
     ] {
         assert!(matches!(build(prefix), Err(Error::Config(_))), "{prefix:?}");
@@ -61,6 +63,8 @@ fn ordinary_key_prefix_is_used_unchanged() {
         "bob's:",
         "team #1:",
         "chat #general:",
+        "Acme Inc. #1:",
+        "team #1 jobs/",
         "e\u{301}:",
         "दुकान:",
         "山田\u{3000}太郎:",

@@ -35,7 +35,7 @@ const LOOKALIKES: [(&str, &str); 13] = [
     ("'app:'", "a quotation mark"),
     ("\"shop\":deploy", "a quotation mark"),
     ("\"shop:\"deploy", "a quotation mark"),
-    ("deploy-'shop'", "a quotation mark"),
+    ("'shop'-deploy", "a quotation mark"),
     ("shop:\u{feff}deploy", "a byte order mark"),
     ("app:\t", "a tab"),
     ("app:\u{200b}", "U+200B"),
@@ -43,7 +43,7 @@ const LOOKALIKES: [(&str, &str); 13] = [
 ];
 
 /// Names that contain special spaces, joiners or quotation marks as part of their spelling.
-const ORDINARY_NAMES: [&str; 14] = [
+const ORDINARY_NAMES: [&str; 17] = [
     "nightly report",
     "the users'",
     "say \"hi\"",
@@ -56,6 +56,9 @@ const ORDINARY_NAMES: [&str; 14] = [
     "'s-Hertogenbosch",
     "'s-Hertogenbosch/Bob's",
     "\"Heroes\" (1977).mkv",
+    "\"Heroes\".mkv",
+    "rock-'n'-roll",
+    "etag:\"abc\"",
     "issue #12",
     "user:{\"id\":\"a\"}",
 ];

@@ -26,9 +26,9 @@ pub fn trim(text: &str) -> &str {
 /// # Errors
 ///
 /// Fails if `name` contains a control character or a byte order mark, starts or ends with
-/// whitespace or an invisible character other than a joiner, or has quotation marks around all or
-/// one of its parts. The message begins with `subject` and names the character, but doesn't quote
-/// `name`.
+/// whitespace or an invisible character other than a joiner, or has quotation marks around all of
+/// it or its first part. The message begins with `subject` and names the character, but doesn't
+/// quote `name`.
 pub fn check_name(subject: impl fmt::Display, name: &str) -> Result<(), ConfigError> {
     let is_stray = |character: &char| is_padding(*character) && !JOINERS.contains(character);
     let is_banned = |character: &char| character.is_control() || *character == BOM;
@@ -44,8 +44,8 @@ pub fn check_name(subject: impl fmt::Display, name: &str) -> Result<(), ConfigEr
         format!("ends with {}: remove it", describe(last))
     } else if QUOTES.iter().any(is_enclosed) {
         "starts and ends with a quotation mark: remove the quotes".to_owned()
-    } else if QUOTES.iter().any(|quotes| has_quoted_part(name, *quotes)) {
-        "has a quotation mark at each end of one part: remove the quotes".to_owned()
+    } else if QUOTES.iter().any(|quotes| has_quoted_prefix(name, *quotes)) {
+        "has a quotation mark at each end of its first part: remove the quotes".to_owned()
     } else {
         return Ok(());
     };
@@ -60,12 +60,11 @@ pub fn check_name(subject: impl fmt::Display, name: &str) -> Result<(), ConfigEr
 /// Fails if `text` has a `#` after a space, unless it reads as part of a phrase such as `team #1:`
 /// or `chat #general:`. The message begins with `subject`, and doesn't quote `text`.
 pub fn check_no_comment(subject: impl fmt::Display, text: &str) -> Result<(), ConfigError> {
-    let is_break = |character: char| character.is_whitespace() || character.is_ascii_punctuation();
     let is_comment = |(at, mark): (usize, &str)| {
         let (before, after) = (&text[..at], &text[at..][mark.len()..]);
-        let is_number = after.starts_with(|character: char| character.is_ascii_digit());
-        let is_tag = after.starts_with(char::is_alphabetic) && after.ends_with(SEPARATORS);
-        before.ends_with(is_break) || !(is_number || is_tag)
+        let is_phrase = after.starts_with(char::is_alphanumeric)
+            && (after.ends_with(SEPARATORS) || after.chars().all(char::is_numeric));
+        !is_phrase || before.ends_with([' ', ':', '/'])
     };
     if text.match_indices(" #").any(is_comment) {
         return Err(ConfigError::new(format!(
@@ -118,18 +117,16 @@ impl fmt::Display for Quoted<'_> {
     }
 }
 
-/// Returns `true` if `name` looks like it was joined from a variable that kept its quotes, as with
-/// `"shop":deploy` or `"shop:"deploy`. In prose and JSON, quotes have spaces or brackets beside
-/// them.
-fn has_quoted_part(name: &str, (open, close): (char, char)) -> bool {
-    name.match_indices(open).any(|(at, quote)| {
-        let before = &name[..at];
-        let rest = &name[at..][quote.len()..];
-        (before.is_empty() || before.ends_with(SEPARATORS))
-            && rest.split_once(close).is_some_and(|(part, after)| {
-                after.is_empty() || after.starts_with(SEPARATORS) || part.ends_with([':', '/'])
-            })
-    })
+/// Returns `true` if `name` starts with a variable that has kept its quotes, as in `"shop":deploy`
+/// or `"shop:"deploy`. Quotes elsewhere are common in data, such as `etag:"abc"`.
+fn has_quoted_prefix(name: &str, (open, close): (char, char)) -> bool {
+    let quoted = name.strip_prefix(open);
+    quoted
+        .and_then(|rest| rest.split_once(close))
+        .is_some_and(|(prefix, rest)| {
+            // A period only counts at the end, since it may start a file's extension.
+            prefix.ends_with(SEPARATORS) || rest.starts_with(SEPARATORS) || rest == "."
+        })
 }
 
 /// Names a control or padding character for a message.
@@ -163,7 +160,7 @@ const JOINERS: [char; 2] = ['\u{200c}', '\u{200d}'];
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
 /// The characters that usually join the parts of a name.
-const SEPARATORS: [char; 5] = [':', '/', '.', '-', '_'];
+const SEPARATORS: [char; 4] = [':', '/', '-', '_'];
 
 /// The byte order mark, which Windows editors put at the start of a file.
 const BOM: char = '\u{feff}';
