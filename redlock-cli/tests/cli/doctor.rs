@@ -444,6 +444,15 @@ fn missing_acl_permissions_are_reported() {
 }
 
 #[test]
+fn missing_permission_to_read_listed_locks_is_reported() {
+    let rules = ["~*", "&*", "+@all", "-getrange"];
+    let server = Options::new().user("u", "secret", rules).start().unwrap();
+    let output = doctor_at(&server.url_for("u").unwrap());
+    let note = finding(&output, "note [no-listing]");
+    assert!(note.contains("+getrange"), "{note}");
+}
+
+#[test]
 fn server_errors_are_escaped_and_truncated() {
     let fake = FakeServer::start(|_| {
         Some(format!(
