@@ -256,6 +256,21 @@ async fn key_restored_on_a_node_that_has_not_restarted_counts_immediately() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lossless_restart_does_not_delay_the_vote_of_another_nodes_restored_key() {
+    let nodes = Nodes::new(3);
+    let lock = with_defaults(&nodes).lock("r").ttl(2 * SECOND);
+    let guard = lock.await.unwrap();
+    sleep(500 * MS).await;
+    nodes.memory(2).crash();
+    restart_empty(&nodes, 0);
+    sleep(900 * MS).await;
+    nodes.memory(1).crash();
+    nodes.memory(1).restart();
+    sleep(5 * SECOND).await;
+    assert!(guard.is_valid());
+}
+
+#[tokio::test(start_paused = true)]
 async fn short_lock_can_be_extended_by_hand_after_a_restart_while_another_node_hangs() {
     let nodes = Nodes::new(3);
     let lock = with_defaults(&nodes).lock("r").ttl(SECOND);
@@ -301,6 +316,22 @@ async fn slow_vote_decides_a_restart_check_despite_the_restored_key() {
         sleep(SECOND).await;
         assert_eq!(guard.is_valid(), has_key);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_restart_check_does_not_outvote_the_node_that_the_first_is_waiting_for() {
+    let nodes = Nodes::new(3);
+    let guard = with_defaults(&nodes).lock("r").await.unwrap();
+    sleep(SECOND).await;
+    nodes.memory(1).evict(guard.resource());
+    nodes.memory(1).hang();
+    restart_empty(&nodes, 0);
+    sleep(1200 * MS).await;
+    nodes.memory(2).crash();
+    nodes.memory(2).restart();
+    sleep(300 * MS).await;
+    nodes.memory(1).resume();
+    assert_lost_promptly(&guard).await;
 }
 
 #[tokio::test(start_paused = true)]
