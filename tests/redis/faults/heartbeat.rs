@@ -242,6 +242,23 @@ async fn stall_that_no_caller_has_waited_out_causes_no_pause() {
     assert!(!is_paused(&node));
 }
 
+#[tokio::test]
+async fn proxy_that_gives_up_on_a_stall_after_the_caller_causes_no_pause() {
+    let server = Server::start_settled().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    fake.set_reply("EVAL", FakeReply::Bytes(b"-upstream failure\r\n"));
+    let node = Adapter::REDIS_RS.open(&fake.url());
+    assert!(node.check().now_or_never().is_none());
+    let has_failed = async || matches!(node.connect().unwrap().now_or_never(), Some(Err(_)));
+    timeouts::wait_until("connecting has failed", has_failed).await;
+
+    fake.forward_all();
+    // Until then, a call would get the same failure.
+    sleep(STALE).await;
+    node.check().await.unwrap();
+    assert!(!is_paused(&node));
+}
+
 each_adapter!(node_sends_a_few_heartbeats_per_second_and_only_while_it_has_locks);
 async fn node_sends_a_few_heartbeats_per_second_and_only_while_it_has_locks(adapter: Adapter) {
     let server = Server::start().unwrap();
