@@ -242,6 +242,40 @@ async fn restored_key_does_not_hide_a_loss_from_a_lock_that_is_about_to_expire()
 }
 
 #[tokio::test(start_paused = true)]
+async fn extension_that_the_restore_overtakes_does_not_count_the_restored_key() {
+    let nodes = Nodes::new(3);
+    let guard = with_defaults(&nodes).lock("r").await.unwrap();
+    sleep(SECOND).await;
+    nodes.memory(1).crash_with_data_loss();
+    nodes.0[0].set_rule(|_, _| Fault::DelayRequest(100 * MS));
+    let restart = async {
+        sleep(10 * MS).await;
+        nodes.0[0].set_rule(|_, _| Fault::None);
+        restart_empty(&nodes, 0);
+    };
+    let (extended, ()) = tokio::join!(guard.extend(10 * SECOND), restart);
+    assert_eq!(nodes.memory(0).keys().len(), 1);
+    extended.unwrap_err();
+    nodes.memory(1).restart();
+    assert_lost_promptly(&guard).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_key_waits_out_only_one_pause() {
+    let nodes = Nodes::new(3);
+    let lock = with_defaults(&nodes).lock("r").renewal(Renewal::off());
+    let guard = lock.await.unwrap();
+    sleep(SECOND).await;
+    nodes.memory(2).hang();
+    restart_empty(&nodes, 0);
+    sleep(2100 * MS).await;
+    nodes.memory(0).crash();
+    nodes.memory(0).restart();
+    sleep(MS).await;
+    guard.extend(10 * SECOND).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn key_restored_on_a_node_that_has_not_restarted_counts_immediately() {
     let nodes = Nodes::new(3);
     let lock = with_defaults(&nodes).lock("r").renewal(Renewal::off());
