@@ -65,6 +65,8 @@ fn ordinary_key_prefix_is_used_unchanged() {
         "chat #general:",
         "Acme Inc. #1:",
         "team #1 jobs/",
+        "team #1.",
+        "chat #general|",
         "e\u{301}:",
         "दुकान:",
         "山田\u{3000}太郎:",

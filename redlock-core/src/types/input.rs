@@ -62,8 +62,9 @@ pub fn check_name(subject: impl fmt::Display, name: &str) -> Result<(), ConfigEr
 pub fn check_no_comment(subject: impl fmt::Display, text: &str) -> Result<(), ConfigError> {
     let is_comment = |(at, mark): (usize, &str)| {
         let (before, after) = (&text[..at], &text[at..][mark.len()..]);
+        let is_tag = !after.contains(' ') && !after.ends_with(char::is_alphanumeric);
         let is_phrase = after.starts_with(char::is_alphanumeric)
-            && (after.ends_with(SEPARATORS) || after.chars().all(char::is_numeric));
+            && (is_tag || after.ends_with(SEPARATORS) || after.chars().all(char::is_numeric));
         !is_phrase || before.ends_with([' ', ':', '/'])
     };
     if text.match_indices(" #").any(is_comment) {

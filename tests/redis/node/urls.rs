@@ -64,7 +64,7 @@ async fn password_that_the_applications_client_took_for_a_socket_path_is_not_sho
     let client = redis::Client::open("unix:///:secret@/nonexistent/r.sock").unwrap();
     let node = RedisNode::new(client).unwrap();
     let error = node.check().await.unwrap_err().to_string();
-    assert!(error.contains("includes credentials"), "{error}");
+    assert!(error.contains("credentials in the path"), "{error}");
     assert!(!error.contains("secret"), "{error}");
 }
 
