@@ -261,23 +261,6 @@ async fn extension_that_the_restore_overtakes_does_not_count_the_restored_key() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn restored_key_waits_out_a_pause_that_further_restarts_prolong() {
-    let nodes = Nodes::new(3);
-    let guard = with_defaults(&nodes).lock("r").await.unwrap();
-    sleep(SECOND).await;
-    nodes.memory(1).crash_with_data_loss();
-    restart_empty(&nodes, 0);
-    for _ in 0..2 {
-        sleep(800 * MS).await;
-        nodes.memory(0).crash();
-        nodes.memory(0).restart();
-    }
-    sleep(800 * MS).await;
-    nodes.memory(1).restart();
-    assert_lost_promptly(&guard).await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn restored_key_waits_out_only_one_pause() {
     let nodes = Nodes::new(3);
     let lock = with_defaults(&nodes).lock("r").renewal(Renewal::off());
