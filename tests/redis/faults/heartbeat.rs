@@ -228,6 +228,18 @@ async fn outage_behind_a_proxy_that_rejects_info_is_followed_by_a_pause() {
 }
 
 #[tokio::test]
+async fn dead_replica_behind_a_proxy_is_not_an_outage() {
+    let server = Server::start_settled().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    for read in ["GET", "PTTL"] {
+        fake.set_reply(read, FakeReply::Bytes(b"-upstream failure\r\n"));
+    }
+    let node = Adapter::REDIS_RS.open(&fake.url());
+    node.check().await.unwrap();
+    assert!(!is_paused(&node));
+}
+
+#[tokio::test]
 async fn stall_that_no_caller_has_waited_out_causes_no_pause() {
     let server = Server::start_settled().unwrap();
     let connect_timeout = Duration::from_secs(2);
