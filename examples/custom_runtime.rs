@@ -95,9 +95,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("{}", guard.release().await);
 
         let guard = redlock.lock("lock:order:43").await?;
-        // Crash both nodes before restarting either, or renewal could restore the key in between.
-        nodes[..2].iter().for_each(MemoryNode::crash_with_data_loss);
-        nodes[..2].iter().for_each(MemoryNode::restart);
+        // Crash every node before restarting any, or renewal could restore the key in between.
+        nodes.iter().for_each(MemoryNode::crash_with_data_loss);
+        nodes.iter().for_each(MemoryNode::restart);
         println!("lost: {}", guard.lost().await);
         Ok(())
     })
