@@ -261,6 +261,21 @@ async fn extension_that_the_restore_overtakes_does_not_count_the_restored_key() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn lossless_restart_during_the_pause_does_not_delay_the_restored_keys_vote() {
+    let nodes = Nodes::new(3);
+    let lock = with_defaults(&nodes).lock("r").renewal(Renewal::off());
+    let guard = lock.await.unwrap();
+    sleep(SECOND).await;
+    nodes.memory(2).crash();
+    restart_empty(&nodes, 0);
+    sleep(800 * MS).await;
+    nodes.memory(0).crash();
+    nodes.memory(0).restart();
+    sleep(300 * MS).await;
+    guard.extend(10 * SECOND).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn restored_key_waits_out_only_one_pause() {
     let nodes = Nodes::new(3);
     let lock = with_defaults(&nodes).lock("r").renewal(Renewal::off());
