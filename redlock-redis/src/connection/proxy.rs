@@ -24,7 +24,9 @@ pub(super) async fn survey<C: Connection>(
     own_info: String,
 ) -> Result<(Shards, String), ClientError> {
     let must_count = config.has_head_start();
-    if !must_count && field(&own_info, "maxmemory_policy").is_some() {
+    let lacks_policy = field(&own_info, "maxmemory_policy").is_none();
+    // Only probe if that is necessary, because a shard that hangs holds up the handshake.
+    if !(must_count || lacks_policy && config.needs_eviction_policy()) {
         return Ok((Shards::Unknown, own_info));
     }
     let probes = (0..PROBES).map(async |index| {

@@ -169,6 +169,23 @@ async fn new_trusting_clients_and_caches_work_while_a_shard_is_down() {
     }
 }
 
+/// If the shard hung instead, each round of probes would wait for the proxy's timeout.
+#[tokio::test]
+async fn clients_that_need_no_eviction_policy_do_not_probe_every_shard_for_it() {
+    let mut servers = servers::<2>();
+    servers[0].kill();
+    let envoy = Envoy::new(&servers, &[]).await;
+    let name = envoy.name_on(1);
+    let probes = || servers[1].calls("info").unwrap();
+    let before = probes();
+    let cache = ServerCache::from_node(envoy.node(RestartPolicy::default()));
+    assert_eq!(cache.read(&format!("{{{name}}}")).await.unwrap(), None);
+    let redlock = client(envoy.node(RestartPolicy::Trust).allow_eviction());
+    assert!(redlock.lock(&name).try_acquire().await.unwrap().is_some());
+    // Counting takes one call itself.
+    assert_eq!(probes(), before + 1);
+}
+
 #[tokio::test]
 async fn outage_of_the_only_shard_is_a_transient_error() {
     let mut servers = servers::<1>();
