@@ -195,6 +195,10 @@ async fn calls_share_the_only_connection_that_the_user_may_open() {
         .unwrap();
     let node = open(&url);
     assert_concurrent_calls_succeed(&node).await;
+    let info = node.info();
+    let names_limit = |(_, text): (_, &str)| text.contains("max_user_connections");
+    assert!(info.risks().any(names_limit), "{info:?}");
+    assert_eq!(info.max_concurrency(), Some(2));
 
     // Without a connection to share, the refusal is reported.
     let error = acquire(&open(&url), "a", "mine").await.unwrap_err();

@@ -400,6 +400,22 @@ async fn requests_share_an_open_connection_in_order_while_the_server_is_full() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn connection_limit_is_reported_until_the_server_accepts_more() {
+    let process = Process::new(Health::Healthy);
+    process.lock().await.unwrap();
+    for (health, expected) in [
+        (Health::Full, Some("connection_limit")),
+        (Health::Healthy, None),
+    ] {
+        process.server.set(health);
+        sleep(SECOND).await;
+        process.assert_not_throttled().await;
+        let info = process.pool.info();
+        assert_eq!(info.risks().next().map(|(kind, _)| kind), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn waiting_for_a_shared_connection_ends_when_it_breaks() {
     let process = Process::new(Health::Healthy);
     process.lock().await.unwrap();

@@ -22,6 +22,7 @@ mod health_check;
 mod holding;
 mod inherited_waits;
 mod local_lock;
+mod max_concurrency;
 mod multi_lock;
 mod naming;
 mod notifications;
