@@ -38,7 +38,7 @@ impl Stall {
     /// Returns how long to wait for the reply to `command`, or `None` if it shouldn't be sent.
     ///
     /// During a stall, queueing more commands would only use up memory. Each release is still sent
-    /// once, because the server executes it even if this process exits in the meantime.
+    /// once, because the server reads some buffered commands even after this process has exited.
     pub(super) fn admit(&self, command: &Command<'_>, max_wait: Duration) -> Option<Duration> {
         if !self.is_active() {
             return Some(max_wait);
