@@ -47,6 +47,8 @@ enum Health {
     UntrustedCertificate,
     /// The server refuses new connections.
     Full,
+    /// The server accepts connections, but rejects reads.
+    Throttled,
 }
 
 impl Server {
@@ -107,7 +109,9 @@ impl RecordStore for Address {
 impl RecordConnection for Server {
     async fn read(&mut self, keys: &[RecordKey]) -> Result<Snapshot> {
         sleep(ROUND_TRIP).await;
-        self.receive().await?;
+        if self.receive().await? == Health::Throttled {
+            return Err(NodeError::new("store", FailureKind::Rejected));
+        }
         Ok(locked(&self.table).read(keys))
     }
 
@@ -413,6 +417,20 @@ async fn connection_limit_is_reported_until_the_server_accepts_more() {
         let info = process.pool.info();
         assert_eq!(info.risks().next().map(|(kind, _)| kind), expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_read_is_not_reported_as_a_connection_limit() {
+    let process = Process::new(Health::Healthy);
+    process.lock().await.unwrap();
+    let busy = process.pool.get().await;
+    process.server.set(Health::Throttled);
+    process.lock().await.unwrap_err();
+    process.server.set(Health::Healthy);
+    drop(busy);
+    process.assert_not_throttled().await;
+    assert_eq!(process.server.handshakes.load(SeqCst), 2);
+    assert_eq!(process.pool.info().risks().count(), 0);
 }
 
 #[tokio::test(start_paused = true)]

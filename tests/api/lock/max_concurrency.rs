@@ -10,9 +10,12 @@ use redlocks::{
     Redlock,
     node::{KeyState, LockNode, NodeError, NodeInfo, Reply, Request, Resource},
 };
-use tokio::{sync::Semaphore, time::sleep};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep},
+};
 
-use crate::support::MS;
+use crate::support::{MS, SECOND};
 
 /// A node whose requests each occupy one of its connections for a fixed time.
 #[derive(Debug)]
@@ -21,6 +24,7 @@ struct PooledNode {
     connections: Semaphore,
     latency: Duration,
     declared: Option<usize>,
+    declared_until: Option<Instant>,
 }
 
 impl PooledNode {
@@ -31,6 +35,7 @@ impl PooledNode {
             connections: Semaphore::new(1),
             latency: 20 * MS,
             declared: Some(2),
+            declared_until: None,
         }
     }
 
@@ -40,6 +45,7 @@ impl PooledNode {
             connections: Semaphore::new(1000),
             latency,
             declared: None,
+            declared_until: None,
         }
     }
 }
@@ -51,7 +57,8 @@ impl LockNode for PooledNode {
     }
 
     fn info(&self) -> NodeInfo {
-        let declared = self.declared.into_iter();
+        let is_declared = self.declared_until.is_none_or(|end| Instant::now() < end);
+        let declared = self.declared.filter(|_| is_declared).into_iter();
         declared.fold(NodeInfo::new(), NodeInfo::with_max_concurrency)
     }
 
@@ -101,4 +108,18 @@ async fn limited_minority_does_not_throttle_the_client() {
         .map(|(name, latency)| PooledNode::unlimited(name, latency * MS));
     nodes[1].declared = Some(1);
     assert_eq!(count_grants(nodes, 200 * MS).await, 500);
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_speeds_up_when_the_maximum_is_withdrawn() {
+    for max in 0..3 {
+        let mut node = PooledNode::unlimited("a", 100 * MS);
+        node.declared = Some(max);
+        node.declared_until = Some(Instant::now() + SECOND);
+        let granted = count_grants([node], 500 * MS).await;
+        assert!(
+            (450..500).contains(&granted),
+            "{granted} after a maximum of {max}"
+        );
+    }
 }
