@@ -198,7 +198,9 @@ async fn calls_share_the_only_connection_that_the_user_may_open() {
     let info = node.info();
     let names_limit = |(_, text): (_, &str)| text.contains("max_user_connections");
     assert!(info.risks().any(names_limit), "{info:?}");
-    assert_eq!(info.max_concurrency(), Some(2));
+    // The sweep may still be trying to connect, and that attempt counts too.
+    let is_capped = async || node.info().max_concurrency() == Some(2);
+    wait_until("only the open connection counts", is_capped).await;
 
     // Without a connection to share, the refusal is reported.
     let error = acquire(&open(&url), "a", "mine").await.unwrap_err();
