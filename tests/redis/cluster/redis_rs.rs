@@ -99,11 +99,11 @@ async fn resources_on_all_masters_can_be_locked() {
         assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
     }
     assert_eq!(masters.len(), 3);
-    // The scripts were preloaded on every master, so only heartbeats had to fall back to `EVAL`.
+    // The scripts were preloaded on every master, so none had to fall back to `EVAL`.
     for (server, monitor) in cluster.iter().zip(monitors) {
         assert!(server.calls("evalsha").unwrap() > 0);
         let mut fallbacks = monitor.finish(server).unwrap();
-        fallbacks.retain(|line| line.contains(r#""EVAL""#) && !line.contains("pcall('INFO'"));
+        fallbacks.retain(|line| line.contains(r#""EVAL""#));
         assert_eq!(fallbacks, [""; 0]);
     }
     assert!(node.info().server_id().is_some());

@@ -11,9 +11,11 @@
 //! | `process` | the clients |
 //! | `checks` | the invariants |
 //! | `limits` | the overlaps that `docs/guarantees.md` allows |
+//! | `head_start` | scripted runs, for timings that random faults rarely produce |
 
 mod checks;
 mod faults;
+mod head_start;
 mod history;
 mod limits;
 mod network;
@@ -69,18 +71,25 @@ fn every_limit_is_documented() {
 
 /// Runs one seed.
 pub(crate) fn run(recorder: &Recorder, topology: Topology) {
-    let mut builder = Builder::new_current_thread();
-    let runtime = builder.enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(async {
-        let world = SharedWorld::new(recorder, topology);
-        let choices = process::draw_choices(&world);
-        let calm_at = faults::schedule(&world, choices[0][0]);
+    with_world(recorder, topology, async |world| {
+        let choices = process::draw_choices(world);
+        let calm_at = faults::schedule(world, choices[0][0]);
         let hosts = (0..process::HOSTS)
             .map(|host| tokio::spawn(process::run_host(world.clone(), host, choices, calm_at)));
         for result in join_all(hosts).await {
             result.unwrap();
         }
-        checks::check_leftovers(&world).await;
+        checks::check_leftovers(world).await;
+    });
+}
+
+/// Runs `test` in a new world, in Tokio's virtual time.
+fn with_world(recorder: &Recorder, topology: Topology, test: impl AsyncFnOnce(&SharedWorld)) {
+    let mut builder = Builder::new_current_thread();
+    let runtime = builder.enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(async {
+        let world = SharedWorld::new(recorder, topology);
+        test(&world).await;
         // The ledger's locks refer back to the world, so the two would never be freed.
         let ledger = std::mem::take(&mut world.lock().ledger);
         drop(ledger);

@@ -68,9 +68,9 @@ pub(super) async fn run_host(
 
 /// The runtime and observer of a host's processes.
 #[derive(Clone, Debug)]
-struct Host {
-    world: SharedWorld,
-    index: usize,
+pub(super) struct Host {
+    pub(super) world: SharedWorld,
+    pub(super) index: usize,
 }
 
 struct Process {
