@@ -237,7 +237,7 @@ impl Lock {
             Event::ExtensionLate(node, response) => {
                 if let Some((extension, _)) = extension
                     && held
-                        .on_late_extension_response(extension, node, response)
+                        .on_late_extension_response(extension, node, response, now)
                         .is_some()
                 {
                     *has_ended = true;

@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use super::{
+    discount::Discount,
     quorum::{NodeSet, Quorum},
     timing::Timing,
 };
@@ -24,6 +25,7 @@ pub struct HeldLock {
     pub(super) max_hold_deadline: Moment,
     pub(super) expired_everywhere_at: Moment,
     pub(super) nodes: HolderNodes,
+    pub(super) discount: Discount,
     /// How many extensions have started.
     pub(super) extensions: u64,
     /// The highest sequence number of any successful extension.
@@ -92,6 +94,7 @@ impl HeldLock {
             max_hold_deadline,
             expired_everywhere_at: timing.expired_everywhere_at(started, ttl),
             nodes: HolderNodes::default(),
+            discount: Discount::NONE,
             extensions: 0,
             last_success: 0,
             end: None,

@@ -132,7 +132,9 @@ impl World {
                     earlier: Some(earlier),
                     ..
                 } if call.operation == Operation::EarlierExtend => {
-                    if let Some(loss) = lock.on_late_extension_response(earlier, node, response) {
+                    if let Some(loss) =
+                        lock.on_late_extension_response(earlier, node, response, now)
+                    {
                         self.lose(state, i, loss);
                     } else if let Some(restore) = lock.restore_key(earlier, now) {
                         self.send_restore(state, i, restore);
@@ -144,8 +146,12 @@ impl World {
                     extension: Some(running),
                     ..
                 } if running.is_decided => {
-                    let loss =
-                        lock.on_late_extension_response(&mut running.extension, node, response);
+                    let loss = lock.on_late_extension_response(
+                        &mut running.extension,
+                        node,
+                        response,
+                        now,
+                    );
                     if let Some(loss) = loss {
                         self.lose(state, i, loss);
                     } else {

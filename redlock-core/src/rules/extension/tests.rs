@@ -174,7 +174,7 @@ fn quorum_loss_is_detected_from_late_responses() {
     let mut extension = lock.extend(ttl(1000), at(0)).unwrap();
     lock.on_extension_timeout(&mut extension, at(1));
     assert_eq!(
-        lock.on_late_extension_response(&mut extension, 1, NOT_HELD),
+        lock.on_late_extension_response(&mut extension, 1, NOT_HELD, at(1)),
         None
     );
     assert!(lock.is_valid(at(1)));
@@ -183,11 +183,11 @@ fn quorum_loss_is_detected_from_late_responses() {
         release: nodes([0, 1]),
     };
     assert_eq!(
-        lock.on_late_extension_response(&mut extension, 0, HELD_BY_ANOTHER),
+        lock.on_late_extension_response(&mut extension, 0, HELD_BY_ANOTHER, at(1)),
         Some(loss)
     );
     assert!(!lock.is_valid(at(1)));
-    let again = lock.on_late_extension_response(&mut extension, 2, NOT_HELD);
+    let again = lock.on_late_extension_response(&mut extension, 2, NOT_HELD, at(1));
     assert_eq!(again, None, "loss should only be reported once");
 }
 
@@ -237,13 +237,13 @@ fn late_extension_responses_update_confirmed_nodes() {
     let mut extension = lock.extend(ttl(1000), at(500)).unwrap();
     for (node, response) in [(1, NOT_HELD), (2, GRANTED), (0, FAILED)] {
         assert_eq!(
-            lock.on_late_extension_response(&mut extension, node, response),
+            lock.on_late_extension_response(&mut extension, node, response, at(500)),
             None
         );
     }
     assert_eq!(lock.confirmed(), nodes([0, 2]));
     lock.finish();
-    lock.on_late_extension_response(&mut extension, 1, GRANTED);
+    lock.on_late_extension_response(&mut extension, 1, GRANTED, at(500));
     assert_eq!(lock.confirmed(), nodes([0, 2]));
 }
 
@@ -414,7 +414,7 @@ fn restored_after_failure() -> (HeldLock, Extension) {
     let mut extension = fail_to_extend(&mut lock);
     assert_eq!(lock.restore_key(&mut extension, at(110)), None);
     assert_eq!(
-        lock.on_late_extension_response(&mut extension, 1, GRANTED),
+        lock.on_late_extension_response(&mut extension, 1, GRANTED, at(110)),
         None
     );
     let restore = lock.restore_key(&mut extension, at(120)).unwrap();
@@ -439,7 +439,7 @@ fn key_restored_after_failed_extension_counts_in_next_extension() {
 fn release_includes_node_that_refused_restore_after_failed_extension() {
     let mut lock = held_lock();
     let mut extension = fail_to_extend(&mut lock);
-    lock.on_late_extension_response(&mut extension, 1, GRANTED);
+    lock.on_late_extension_response(&mut extension, 1, GRANTED, at(200 + VALIDITY));
     lock.restore_key(&mut extension, at(120)).unwrap();
     lock.on_late_response(2, HELD_BY_ANOTHER);
     assert_eq!(lock.finish(), Some(nodes([0, 1, 2])));
@@ -458,7 +458,7 @@ fn restored_keys_do_not_undo_concurrent_reset() {
 fn nothing_is_restored_after_quorum_loss() {
     let mut lock = held_lock();
     let mut extension = fail_to_extend(&mut lock);
-    let loss = lock.on_late_extension_response(&mut extension, 1, NOT_HELD);
+    let loss = lock.on_late_extension_response(&mut extension, 1, NOT_HELD, at(210));
     assert_eq!(loss.unwrap().reason, LossReason::QuorumLost);
     assert_eq!(lock.restore_key(&mut extension, at(120)), None);
 }
@@ -469,7 +469,7 @@ fn failed_adoption_restores_nothing() {
         let timing = Timing::new(Drift::default());
         let mut lock = HeldLock::resume(quorum(3), timing, ttl(1000), at(0), expiry);
         let mut extension = fail_to_extend(&mut lock);
-        lock.on_late_extension_response(&mut extension, 1, GRANTED);
+        lock.on_late_extension_response(&mut extension, 1, GRANTED, at(0));
         assert_eq!(lock.restore_key(&mut extension, at(120)), None);
     }
 }
