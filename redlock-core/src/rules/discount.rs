@@ -5,7 +5,7 @@
 //! rival may have had the lock.
 
 use super::{held_lock::HeldLock, quorum::NodeSet, timing::RestartPolicy};
-use crate::types::{Moment, NodeResponse, Ttl, Vote};
+use crate::types::{Moment, NodeResponse, Vote};
 
 /// What a lock's restored keys are waiting for.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -27,12 +27,7 @@ impl HeldLock {
     /// Returns the nodes that count as lacking the key although it has been
     /// [restored](Self::restored) there. `paused` are the nodes that are holding back their grants
     /// after a restart.
-    ///
-    /// A lock whose `ttl` is within the head start is exempt, because no rival has been let in yet.
-    pub fn discounted(&self, ttl: Ttl, now: Moment, paused: NodeSet) -> NodeSet {
-        if ttl.get() <= RestartPolicy::HEAD_START {
-            return NodeSet::EMPTY;
-        }
+    pub fn discounted(&self, now: Moment, paused: NodeSet) -> NodeSet {
         let restored = self.restored();
         let check = self.discount.pending_check(now);
         let early = check.map_or(NodeSet::EMPTY, |it| restored.difference(it.restored_before));
