@@ -61,6 +61,8 @@ impl World {
 
     pub(crate) fn extend(&self, state: &mut State, i: usize) {
         let now = state.now;
+        let paused = state.paused();
+        let is_majority_empty = state.is_majority_empty();
         let Phase::Holding {
             lock,
             extension,
@@ -73,7 +75,10 @@ impl World {
         let was_valid = lock.is_valid(at(now));
         match lock.extend(self.extension_ttl(), at(now)) {
             Ok(_) if !was_valid => state.violation = Some(Violation::ExtendedAfterEnd),
-            Ok(started) => {
+            Ok(mut started) => {
+                started.discount(lock.discounted(at(now), paused));
+                let follows_loss =
+                    is_majority_empty || extension.as_ref().is_some_and(|it| it.follows_loss);
                 let asked = started.asked();
                 *extensions += 1;
                 let previous = extension.take().map(|running| running.extension);
@@ -84,6 +89,7 @@ impl World {
                     started: now,
                     granted: NodeSet::EMPTY,
                     is_decided: false,
+                    follows_loss,
                 });
                 state.abandon_extension(i, Operation::EarlierExtend);
                 if keeps_earlier {
@@ -114,6 +120,7 @@ impl World {
         let i = usize::from(call.token.client);
         let node = usize::from(call.node);
         let now = at(state.now);
+        let paused = state.paused();
         let client = &mut state.clients[i];
         if call.token == token(i, client.attempts) {
             match &mut client.phase {
@@ -164,6 +171,7 @@ impl World {
                         if response == GRANTED {
                             running.granted.insert(node);
                         }
+                        running.extension.discount(lock.discounted(at(now), paused));
                         lock.on_extension_response(&mut running.extension, node, response, at(now))
                     });
                 }
@@ -232,6 +240,9 @@ impl World {
             ExtensionStep::Undecided | ExtensionStep::Ignored => {}
             ExtensionStep::Extended(_) if running.granted.len() < majority => {
                 state.violation = Some(Violation::MissingKeyCounted);
+            }
+            ExtensionStep::Extended(_) if running.follows_loss => {
+                state.violation = Some(Violation::LossHidden);
             }
             ExtensionStep::Extended(_) | ExtensionStep::Unchanged(_) if self.restores_keys => {
                 running.is_decided = true;

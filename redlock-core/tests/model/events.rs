@@ -310,6 +310,7 @@ impl World {
             operation if operation.sets_key() && node.quarantined_until > 0 => {
                 Response::Quarantined
             }
+            Operation::Acquire if node.is_paused => Response::Quarantined,
             Operation::Acquire if handover == Handover::Claim => {
                 node.claim(token, self.expiry(state.now, self.validity), self.defect)
             }
@@ -350,6 +351,7 @@ impl World {
         if self.data == Data::Lost {
             state.nodes[i] = Node {
                 quarantined_until: state.now + self.quarantine,
+                is_paused: self.pauses,
                 ..Node::EMPTY
             };
         }

@@ -21,6 +21,7 @@ pub(crate) const NO_FALSE_LOSS: &str = "a lock is only lost before expiry if a n
 pub(crate) const LOSS_REPORTED: &str = "an expired lock is reported as lost";
 pub(crate) const NOT_EXTENDED_AFTER_END: &str = "an expired lock is not extended";
 pub(crate) const ONLY_KEYS_COUNT: &str = "only nodes with the key count toward an extension";
+pub(crate) const NO_HIDDEN_LOSS: &str = "a key restored on a paused node does not hide a loss";
 pub(crate) const MAX_HOLD: &str = "a lock is not held beyond its maximum hold time";
 
 /// Invariants that must hold in every state.
@@ -37,6 +38,7 @@ pub(crate) const REQUIRED: &[&str] = &[
     LOSS_REPORTED,
     NOT_EXTENDED_AFTER_END,
     ONLY_KEYS_COUNT,
+    NO_HIDDEN_LOSS,
     MAX_HOLD,
 ];
 
@@ -95,6 +97,9 @@ pub(crate) fn all() -> Vec<Property<World>> {
         }),
         Property::always(ONLY_KEYS_COUNT, |_, state: &State| {
             state.violation != Some(Violation::MissingKeyCounted)
+        }),
+        Property::always(NO_HIDDEN_LOSS, |_, state: &State| {
+            state.violation != Some(Violation::LossHidden)
         }),
         Property::always(MAX_HOLD, |world: &World, state: &State| {
             let limit = at(world.max_hold);

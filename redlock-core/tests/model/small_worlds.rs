@@ -76,6 +76,20 @@ fn restored_key() {
     );
 }
 
+#[test]
+fn paused_node() {
+    let world = THREE_NODES
+        .with_one_client()
+        .extensions(2, 0)
+        .restarts(2, Data::Lost)
+        .restoring_keys()
+        .pausing();
+    assert_properties(
+        world.named("3 nodes, one client, 2 extensions, 2 restarts, pauses"),
+        &[HELD, KEY_RESTORED, MAJORITY_HAS_KEY],
+    );
+}
+
 fn assert_properties(world: World, expected: &'static [&'static str]) {
     let _serial = run_serially();
     explore("small world", &[(world, expected)]);

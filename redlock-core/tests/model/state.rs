@@ -67,6 +67,7 @@ pub(crate) enum Violation {
     ExtendedAfterEnd,
     MissingKeyCounted,
     FalseLoss,
+    LossHidden,
 }
 
 /// Identifies an attempt.
@@ -93,6 +94,8 @@ pub(crate) struct Node {
     pub(crate) is_reserved: bool,
     /// When the node may vote again, or zero if it isn't quarantined.
     pub(crate) quarantined_until: u8,
+    /// Whether the node is holding back new grants after a restart. Restores still go through.
+    pub(crate) is_paused: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -111,6 +114,7 @@ impl Node {
         key: None,
         is_reserved: false,
         quarantined_until: 0,
+        is_paused: false,
     };
 
     /// Returns whether the node has a key or reservation that may have expired by now.
@@ -303,6 +307,8 @@ pub(crate) struct RunningExtension {
     /// The nodes that actually granted the extension.
     pub(crate) granted: NodeSet,
     pub(crate) is_decided: bool,
+    /// Whether a majority was paused and empty when this or an earlier extension started.
+    pub(crate) follows_loss: bool,
 }
 
 /// An attempt or lock that finished before every node responded.
@@ -335,6 +341,22 @@ impl State {
             Phase::Holding { lock, .. } if lock.is_valid(at(self.now)) => Some(lock),
             _ => None,
         }
+    }
+
+    /// Returns the paused nodes.
+    pub(crate) fn paused(&self) -> NodeSet {
+        let is_paused = |node: &usize| self.nodes[*node].is_paused;
+        (0..self.nodes.len()).filter(is_paused).collect()
+    }
+
+    /// Returns whether a majority of nodes is paused, and neither has a key nor is about to get one.
+    pub(crate) fn is_majority_empty(&self) -> bool {
+        let is_empty = |node: &usize| {
+            let sets_key =
+                |call: &Call| usize::from(call.node) == *node && call.operation.sets_key();
+            self.nodes[*node].key.is_none() && !self.calls.iter().any(sets_key)
+        };
+        self.paused().iter().filter(is_empty).count() > self.nodes.len() / 2
     }
 
     /// Returns whether no messages are in flight and no client is acquiring or holding the lock.
@@ -414,7 +436,12 @@ impl Hash for State {
                 } => {
                     let running = extension.as_ref().map(|running| {
                         let has_succeeded = running.extension.has_succeeded();
-                        (running.started, running.is_decided, has_succeeded)
+                        (
+                            running.started,
+                            running.is_decided,
+                            running.follows_loss,
+                            has_succeeded,
+                        )
                     });
                     (3_u8, lock.valid_until(), extensions, running).hash(hasher);
                 }

@@ -42,6 +42,8 @@ pub(crate) struct World {
     pub(crate) data: Data,
     /// How long a node abstains from voting after a restart with data loss.
     pub(crate) quarantine: u8,
+    /// Whether such a node is paused instead, to give holders a head start.
+    pub(crate) pauses: bool,
     /// Whether keys may be left to expire after a client crash or a duplicate request.
     pub(crate) may_leave_keys: bool,
     pub(crate) defect: Option<Defect>,
@@ -81,6 +83,7 @@ pub(crate) const TWO_NODES: World = World {
     order: Order::Sent,
     data: Data::Kept,
     quarantine: 0,
+    pauses: false,
     may_leave_keys: true,
     defect: None,
 };
@@ -220,6 +223,15 @@ impl World {
 
     pub(crate) fn quarantine(self, quarantine: u8) -> Self {
         Self { quarantine, ..self }
+    }
+
+    /// Pauses restarted nodes, and stops the clock so that their pauses never end.
+    pub(crate) fn pausing(self) -> Self {
+        Self {
+            pauses: true,
+            end: 0,
+            ..self
+        }
     }
 
     pub(crate) fn in_any_order(self) -> Self {
