@@ -1,5 +1,5 @@
 //! Verifies locking behind a proxy that presents itself as a cluster, using real Redis servers and
-//! an imitation of Envoy.
+//! imitations of Envoy and Dragonfly.
 
 use std::{
     sync::{
@@ -104,6 +104,21 @@ impl Connector<Self> for Envoy {
     }
 }
 
+/// Dragonfly in emulated cluster mode, which treats `default` like any unknown section of `INFO`.
+#[derive(Clone)]
+struct Dragonfly(Envoy);
+
+impl Connection for Dragonfly {
+    async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
+        let arguments = command.arguments().map(|argument| match argument {
+            b"default" => "unknown",
+            argument => str::from_utf8(argument).unwrap(),
+        });
+        let command = arguments.fold(Command::new(command.name()), Command::arg);
+        self.0.send(&command).await
+    }
+}
+
 fn servers<const N: usize>() -> [Server; N] {
     [(); N].map(|()| Server::start_settled().unwrap())
 }
@@ -132,6 +147,15 @@ async fn several_shards_are_refused_unless_another_policy_is_chosen() {
             .quarantine()
             .is_some()
     );
+}
+
+#[tokio::test]
+async fn server_without_a_default_info_section_grants_locks() {
+    let servers = servers::<1>();
+    let dragonfly = Dragonfly(Envoy::new(&servers, &[]).await);
+    let node = with_test_timeouts(Node::borrow_unchecked(dragonfly).unwrap());
+    let guard = client(node).lock("r").await.unwrap();
+    guard.release().await.check().unwrap();
 }
 
 #[tokio::test]
