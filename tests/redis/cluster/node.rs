@@ -117,6 +117,23 @@ fn durability_and_quarantine_are_rejected_with_hint(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "cluster"]
+    forbidden_name_is_not_mistaken_for_a_denial_of_info
+);
+async fn forbidden_name_is_not_mistaken_for_a_denial_of_info(adapter: Adapter) {
+    let rules = ["~app:*", "~redlocks:*", "&*", "+@all"];
+    // A lone master otherwise reports no host, which `fred` can't connect to.
+    let options = Options::new().args(["--cluster-announce-ip", "127.0.0.1"]);
+    let cluster = Cluster::with(1, &options.user("app", "secret", rules)).unwrap();
+    let node = adapter.cluster([cluster[0].url_for("app").unwrap()]);
+    // The first acquire brings a heartbeat, which is routed by the same name.
+    assert!(!grants_lock_on(&node, "other").await);
+    // A grant waits for a heartbeat, so the first has been answered by then.
+    assert!(grants_lock_on(&node, "app:r").await);
+    assert_eq!(node.info().risks().next(), None);
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
     fencing_tokens_increase_on_every_master
 );
 async fn fencing_tokens_increase_on_every_master(adapter: Adapter) {
