@@ -1,8 +1,17 @@
 //! Tests `run --tick` and the marks that it shares with the library, against a real server for each
 //! backend.
 
-use futures::TryStreamExt;
-use redlocks::{Redlock, recipes::Job};
+use std::{
+    thread,
+    time::{Duration, SystemTime},
+};
+
+use futures::{TryStreamExt, future::BoxFuture};
+use redlocks::{
+    Redlock,
+    recipes::Job,
+    runtime::{Moment, NoRuntime, Runtime, TokioRuntime},
+};
 use redlocks_tests::{
     backend::BackendKind,
     on_each_backend,
@@ -49,6 +58,56 @@ fn failed_command_is_retried_and_next_tick_runs(kind: BackendKind) {
     let skipped = bill(url, "monday", "echo ran", 0);
     assert_eq!(skipped.stdout + &skipped.stderr, "");
     assert_eq!(bill(url, "tuesday", "echo ran", 0).stdout, "ran\n");
+}
+
+on_each_backend!(only_skip_of_long_finished_tick_warns);
+async fn only_skip_of_long_finished_tick_warns(kind: BackendKind) {
+    let backend = kind.start();
+    let url = &backend.url();
+    // In hours. A long TTL keeps a mark for more than two intervals, and a short window for less.
+    for (age, window, ttl, warns) in [
+        (0, 1, 1, false),
+        (35, 24, 1, false),
+        (37, 24, 1, true),
+        (35, 24, 100, false),
+        (37, 24, 100, true),
+    ] {
+        let tick = format!("{age},{window},{ttl}");
+        let builder = redlocks::builder(url).unwrap().node_timeout(LONG);
+        let builder = builder.ttl(ttl * HOUR).runtime(Backdated(age * HOUR));
+        let job = builder
+            .build()
+            .unwrap()
+            .once("billing", &tick, window * HOUR);
+        assert_eq!(job.run(async |_| ()).await.unwrap(), Some(()));
+
+        let skipped = bill(url, &tick, "echo ran", 0);
+        assert_eq!(skipped.stdout, "");
+        if warns {
+            assert_contains(&skipped.stderr, "check that --tick changes");
+        } else {
+            assert_eq!(skipped.stderr, "", "{tick}");
+        }
+    }
+}
+
+#[test]
+fn skip_warns_although_ttl_keeps_mark_for_many_intervals() {
+    let backend = BackendKind::Redis.start();
+    let url = &backend.url();
+    let job = [
+        "run",
+        "billing",
+        "--tick=1",
+        "--once-per=1s",
+        "--ttl=1h",
+        "--",
+        "true",
+    ];
+    run(url, &job, 0);
+    // Let the mark reach the age of one and a half intervals.
+    thread::sleep(Duration::from_millis(1600));
+    assert_contains(&run(url, &job, 0).stderr, "check that --tick changes");
 }
 
 on_each_backend!(admin_commands_name_and_clear_last_tick);
@@ -127,4 +186,26 @@ fn client(url: &str) -> Redlock {
 
 fn job(redlock: &Redlock, tick: &str) -> Job {
     redlock.once("billing", tick, 24 * HOUR)
+}
+
+/// A runtime whose wall clock is this far behind, so that its marks look old.
+#[derive(Debug)]
+struct Backdated(Duration);
+
+impl Runtime for Backdated {
+    fn now(&self) -> Moment {
+        TokioRuntime::new().now()
+    }
+
+    fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()> {
+        TokioRuntime::new().sleep_until(deadline)
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
+        TokioRuntime::new().spawn(task)
+    }
+
+    fn wall_clock(&self) -> SystemTime {
+        SystemTime::now() - self.0
+    }
 }
