@@ -165,7 +165,7 @@ impl Responses {
             NodeResponse::Failed(failure) => {
                 matches!(
                     failure.kind,
-                    FailureKind::Quarantined | FailureKind::Resharding
+                    FailureKind::Quarantined | FailureKind::Paused | FailureKind::Resharding
                 )
             }
             _ => false,

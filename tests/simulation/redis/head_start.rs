@@ -51,6 +51,24 @@ fn distant_server_grants_a_short_lock_in_one_round_trip() {
     }
 }
 
+#[test]
+fn long_pause_fails_a_try_and_delays_a_waiter() {
+    run_script(Topology::Cluster, async |world| {
+        let restarted_at = restart(world);
+        let hung = restarted_at..restarted_at + 60 * SECOND;
+        world.lock().history.add(Condition::Stalled(1), hung);
+        let redlock = client(world, RIVAL, MS);
+        // This name is on the master that has restarted.
+        let lock = || redlock.lock("{b}");
+        let error = lock().try_acquire().await.unwrap_err().to_string();
+        assert!(error.contains("is paused: it restarted"), "{error}");
+        assert!(!error.contains("quarantine"), "{error}");
+        // Without a timeout, an outage of this length would end the wait.
+        let _guard = lock().await.unwrap();
+        assert!(world.now() - restarted_at >= 10 * SECOND);
+    });
+}
+
 /// Cancels a rival's call at each stage in turn, and blocks its host while the server restarts.
 fn assert_blocked_rival_pauses(prepare: impl AsyncFn(&Redlock) + Sync) {
     for cancel_after in (1..60).step_by(2).map(|millis| millis * MS) {
@@ -106,7 +124,7 @@ fn client(world: &SharedWorld, host: usize, latency: Duration) -> Redlock {
     builder.build().unwrap()
 }
 
-/// Replaces the server with an empty one, and returns the time.
+/// Replaces the first server with an empty one, and returns the time.
 fn restart(world: &SharedWorld) -> Duration {
     let mut world = world.lock();
     let now = world.now();
