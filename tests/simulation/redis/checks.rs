@@ -90,8 +90,17 @@ impl World {
         process
     }
 
-    /// Checks that a process doesn't flood a server.
-    pub(super) fn count_command(&mut self, process: usize, server: usize) {
+    /// Adds a command to the trace, and checks that the process doesn't flood the server.
+    pub(super) fn on_command(
+        &mut self,
+        process: usize,
+        server: usize,
+        name: &str,
+        keys: &[String],
+    ) {
+        self.log(format_args!(
+            "  process {process} sends {name} {keys:?} to server {server}"
+        ));
         let key = (process, server, self.now().as_secs());
         let count = self.ledger.commands.entry(key).or_default();
         *count += 1;

@@ -201,11 +201,14 @@ impl Connection for FakeConnection {
     async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
         let Link { world, latency, .. } = &self.link;
         let server = self.route(command)?;
-        world.lock().count_command(self.link.process, server);
         let args = command.arguments().map(|arg| str::from_utf8(arg).unwrap());
+        let call = Call::decode(command.name(), &args.collect::<Vec<_>>());
+        world
+            .lock()
+            .on_command(self.link.process, server, command.name(), &call.keys);
         let (reply, replied) = oneshot::channel();
         let sent = Sent {
-            call: Call::decode(command.name(), &args.collect::<Vec<_>>()),
+            call,
             arrives_at: world.now() + *latency,
             reply,
         };

@@ -107,7 +107,7 @@ impl Process {
             }
         };
         let nodes: Vec<_> = (0..world.topology.nodes()).map(node).collect();
-        let ttl = [10, 60][index(random, 2)] * SECOND;
+        let ttl = [2, 10, 60][index(random, 3)] * SECOND;
         let builder = Redlock::builder()
             .nodes(nodes.clone())
             .ttl(ttl)
