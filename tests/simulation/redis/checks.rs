@@ -60,6 +60,8 @@ pub(super) struct Hold {
     lacking: BTreeSet<usize>,
     /// When a rival acquired the lock while this guard was valid.
     superseded_at: Option<Duration>,
+    /// The holds that have overlapped with this one because it lost a key.
+    rivals: Vec<usize>,
 }
 
 impl Ledger {
@@ -156,7 +158,7 @@ impl World {
             resources.iter().any(|key| holder(key) != Some(token))
         };
         let voters = self.voters(resources.first().as_str());
-        let new = Hold {
+        let mut new = Hold {
             process,
             token: token.clone(),
             resources: resources.clone(),
@@ -166,6 +168,7 @@ impl World {
             signal: guard.loss_signal(),
             lacking: voters.filter(lacks_key).collect(),
             superseded_at: None,
+            rivals: Vec::new(),
         };
         for index in 0..self.ledger.holds.len() {
             let old = &self.ledger.holds[index];
@@ -176,15 +179,20 @@ impl World {
                 continue;
             }
             // Either of the two may be the one whose key was lost.
-            match Limit::find(self, old, &new).or_else(|| Limit::find(self, &new, old)) {
-                Some(limit) => self.recorder().saw(limit.wording()),
-                None => {
-                    let other = old.process;
-                    let message = format!("processes {other} and {process} hold {resources:?}");
-                    self.fail(Kind::TooManyHolders, message);
-                }
+            let is_superseded = old.grant.at < new.grant.at;
+            if let Some(limit) = Limit::find(self, old, &new) {
+                self.recorder().saw(limit.wording());
+                let rival = self.ledger.holds.len();
+                self.ledger.holds[index].rivals.push(rival);
+            } else if let Some(limit) = Limit::find(self, &new, old) {
+                self.recorder().saw(limit.wording());
+                new.rivals.push(index);
+            } else {
+                let other = old.process;
+                let message = format!("processes {other} and {process} hold {resources:?}");
+                self.fail(Kind::TooManyHolders, message);
             }
-            if old.grant.at < new.grant.at {
+            if is_superseded {
                 self.ledger.holds[index].superseded_at.get_or_insert(now);
             }
         }
@@ -197,6 +205,7 @@ impl World {
         let hold = &self.ledger.holds[hold];
         self.recorder().saw("lost");
         self.log(format_args!("{:?} is lost: {reason:?}", hold.token));
+        self.check_overlaps(hold);
         let span = hold.grant.at..self.now();
         let replacements = self.history.replacements.iter();
         let emptied = replacements.filter(|it| it.lost_tokens.contains(&hold.token));
@@ -217,6 +226,7 @@ impl World {
     /// Checks a lock that its holder still considers valid.
     pub(super) fn on_finished(&mut self, hold: usize, guard: &Guard) {
         let hold = &self.ledger.holds[hold];
+        self.check_overlaps(hold);
         let now = self.now();
         let renewed_at = (now + guard.remaining()).saturating_sub(hold.ttl);
         if hold.superseded_at.is_some_and(|at| renewed_at > at) {
@@ -273,6 +283,17 @@ impl World {
         };
         if self.history.replacements.is_empty() && !(0..self.servers.len()).any(is_blind) {
             self.fail(Kind::FalseAlarm, format!("host {host} reported a restart"));
+        }
+    }
+
+    /// Checks that a hold's overlaps are still within a limit, now that their length is known.
+    fn check_overlaps(&self, hold: &Hold) {
+        for rival in hold.rivals.iter().map(|index| &self.ledger.holds[*index]) {
+            if Limit::find(self, hold, rival).is_none() {
+                let overlap = self.now() - hold.acquired_at.max(rival.acquired_at);
+                let message = format!("process {} missed a rival for {overlap:?}", hold.process);
+                self.fail(Kind::TooManyHolders, message);
+            }
         }
     }
 

@@ -3,10 +3,12 @@
 //! Each one quotes its entry in `docs/guarantees.md`. The other entries describe things that the
 //! simulation doesn't have.
 
+use std::time::Duration;
+
 use redlock_core::RestartPolicy;
 
 use super::{
-    checks::Hold,
+    checks::{Hold, ProcessRecord},
     history::{Condition, Replacement},
     world::{Topology, World},
 };
@@ -18,17 +20,19 @@ pub(super) enum Limit {
     AcquisitionInProgress,
     QuickTakeover,
     InfoDenied,
+    ConnectedWithoutInfo,
     NoRunId,
     FirstConnection,
     Resharding,
 }
 
 impl Limit {
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::HolderCutOff,
         Self::AcquisitionInProgress,
         Self::QuickTakeover,
         Self::InfoDenied,
+        Self::ConnectedWithoutInfo,
         Self::NoRunId,
         Self::FirstConnection,
         Self::Resharding,
@@ -40,13 +44,15 @@ impl Limit {
             Self::AcquisitionInProgress => "The lock was still being acquired",
             Self::QuickTakeover => "takes over within a quarter of a second",
             Self::InfoDenied => "The server rejects `INFO`",
+            Self::ConnectedWithoutInfo => "A client connected while `INFO` was rejected",
             Self::NoRunId => "The server reports no `run_id`",
             Self::FirstConnection => "A client's first connection",
             Self::Resharding => "The lock's hash slot is being migrated",
         }
     }
 
-    /// Returns the limit that allows `rival` to overlap with `holder`, who must have lost a key.
+    /// Returns the limit that allows `rival` to overlap with `holder` until now. The holder must
+    /// have lost a key.
     pub(super) fn find(world: &World, holder: &Hold, rival: &Hold) -> Option<Self> {
         let replacements = world.history.replacements.iter();
         let mut causes = replacements.filter(|it| it.lost_tokens.contains(&holder.token));
@@ -62,6 +68,8 @@ impl Limit {
         let holding = &world.ledger.processes[holder.process];
         let contending = &world.ledger.processes[rival.process];
         let lifetimes = holding.started_at.min(contending.started_at)..world.now();
+        let overlap_start = holder.acquired_at.max(rival.acquired_at);
+        let noticed_by = overlap_start + MAX_QUICK_OVERLAP;
         let is_quick =
             world.topology.keeps_connections() && rival.grant.at <= outage.start + 250 * MS;
         match self {
@@ -77,9 +85,23 @@ impl Limit {
             Self::QuickTakeover => {
                 let is_announced = world.topology == Topology::Cluster || world.poses_as_cluster;
                 let was_waiting = rival.grant.follows_refusal && contending.tasks == 1;
-                is_quick && !(is_announced && was_waiting)
+                is_quick && !(is_announced && was_waiting) && world.now() <= noticed_by
             }
-            Self::InfoDenied => history.had(Condition::DeniesInfo(*server), &lifetimes),
+            Self::InfoDenied => {
+                // A denial also keeps the holder from noticing a quick takeover.
+                let span = outage.start..world.now().min(noticed_by);
+                history.had(Condition::DeniesInfo(*server), &span)
+            }
+            Self::ConnectedWithoutInfo => {
+                // Both have a lock, so both have completed a handshake.
+                let is_blind = |process: &ProcessRecord| {
+                    process
+                        .contacts
+                        .get(server)
+                        .is_none_or(|at| *at > overlap_start)
+                };
+                world.topology == Topology::Proxy && (is_blind(holding) || is_blind(contending))
+            }
             Self::NoRunId => {
                 let mut refusals = contending.refused_connections.iter();
                 world.topology == Topology::NoRunId
@@ -102,3 +124,6 @@ impl Limit {
         }
     }
 }
+
+/// How long after a quick takeover a holder may overlap with its rival.
+const MAX_QUICK_OVERLAP: Duration = Duration::from_millis(300);
