@@ -349,7 +349,7 @@ impl State {
         (0..self.nodes.len()).filter(is_paused).collect()
     }
 
-    /// Returns whether a majority of nodes is paused, and neither has a key nor is about to get one.
+    /// Returns whether a majority is paused, and neither has a key nor is about to get one.
     pub(crate) fn is_majority_empty(&self) -> bool {
         let is_empty = |node: &usize| {
             let sets_key =
