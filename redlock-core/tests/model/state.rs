@@ -285,6 +285,10 @@ pub(crate) struct Client {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would add an allocation to every copy of a state"
+)]
 pub(crate) enum Phase {
     Idle,
     Acquiring(Attempt),
