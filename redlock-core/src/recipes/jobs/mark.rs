@@ -41,7 +41,7 @@ pub struct Mark {
 
 /// How hosts determine that their invocations belong to the same run.
 #[derive(Clone, Debug)]
-pub(super) enum Schedule {
+pub(super) enum RunIdentity {
     /// Invocations with the same tick string belong to the same run.
     Tick { tick: String, window: Duration },
     /// Invocations less than half a period apart belong to the same run.
@@ -52,7 +52,7 @@ pub(super) enum Schedule {
     Period(Duration),
 }
 
-impl Schedule {
+impl RunIdentity {
     /// Returns how late a host may invoke the job without running it again.
     pub(super) fn window(&self) -> Duration {
         match self {
@@ -125,25 +125,25 @@ impl Mark {
     }
 
     /// Creates the mark for a run starting now.
-    pub(super) fn new(job: &Lock, schedule: &Schedule) -> Result<Self, ConfigError> {
+    pub(super) fn new(job: &Lock, identity: &RunIdentity) -> Result<Self, ConfigError> {
         let client = &job.client;
         let spec = job.spec()?;
-        let window = schedule.window();
+        let window = identity.window();
         if window.as_millis() == 0 {
             return Err(ConfigError::new(
                 "the window must be at least 1ms: use a longer window or period",
             ));
         }
         let stem = spec.resources.first().with_suffix(Part::MARK_SEPARATOR);
-        let (candidates, started, lifetime) = match schedule {
-            Schedule::Tick { tick, .. } => {
+        let (candidates, started, lifetime) = match identity {
+            RunIdentity::Tick { tick, .. } => {
                 if !tick.is_empty() {
                     Resource::try_new(tick.as_str())?.check_lockable()?;
                 }
                 let name = stem.with_suffix(&[Part::TICK_PREFIX, tick].concat());
                 (vec![name], None, window.saturating_mul(2))
             }
-            Schedule::Period(period) => {
+            RunIdentity::Period(period) => {
                 let now = job.runtime().wall_clock().duration_since(UNIX_EPOCH);
                 let started = now.unwrap_or_default().as_millis();
                 let bucket = started / window.as_millis();
