@@ -20,7 +20,7 @@ use std::{
     pin::pin,
     sync::Arc,
     task::{Context, Poll},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use futures::future::BoxFuture;
@@ -72,6 +72,14 @@ impl SimRuntime {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Executor::new(seed)))
+    }
+
+    /// Sets the date and time that schedules see, for every process that doesn't have a
+    /// [wall clock of its own](SimClient::set_wall_clock). Timers and lock validity aren't affected.
+    ///
+    /// By default, a simulation starts at 01:00 UTC on January 1, 1970.
+    pub fn set_wall_clock(&self, time: SystemTime) {
+        self.0.state().set_wall_clock(None, time);
     }
 
     /// Makes each subsequent step take a random amount of time, up to `max`.
@@ -258,8 +266,8 @@ impl Runtime for SimRuntime {
         self.0.spawn(MAIN_CLIENT, task)
     }
 
-    fn wall_clock(&self) -> std::time::SystemTime {
-        std::time::UNIX_EPOCH + self.0.state().now().duration_since(Moment::ORIGIN)
+    fn wall_clock(&self) -> SystemTime {
+        self.0.state().wall_clock(MAIN_CLIENT)
     }
 
     fn process_name(&self) -> String {

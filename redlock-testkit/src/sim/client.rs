@@ -1,6 +1,11 @@
 //! A simulated process with its own clock, which can drift and freeze: [`SimClient`].
 
-use std::{fmt, future::Future, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    future::Future,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use futures::{channel::oneshot, future::BoxFuture};
 use redlock_core::{Moment, NoRuntime, Runtime};
@@ -45,6 +50,12 @@ impl SimClient {
     /// process observes when its machine resumes from suspend.
     pub fn step_clock_forward(&self, duration: Duration) {
         self.executor.state().step_clock_forward(self.id, duration);
+    }
+
+    /// Sets this process's wall clock, which then keeps running at the rate of true time. Use this
+    /// to simulate clock skew or a correction. Timers and lock validity aren't affected.
+    pub fn set_wall_clock(&self, time: SystemTime) {
+        self.executor.state().set_wall_clock(Some(self.id), time);
     }
 
     /// Suspends all of this process's tasks for the given duration while its clock keeps running,
@@ -138,8 +149,8 @@ impl Runtime for SimClient {
         self.executor.spawn(self.id, task)
     }
 
-    fn wall_clock(&self) -> std::time::SystemTime {
-        std::time::UNIX_EPOCH + self.executor.state().now().duration_since(Moment::ORIGIN)
+    fn wall_clock(&self) -> SystemTime {
+        self.executor.state().wall_clock(self.id)
     }
 
     fn process_name(&self) -> String {

@@ -1,6 +1,11 @@
 //! The time, tasks, events and clients of a simulation: [`SimState`].
 
-use std::{collections::BTreeMap, sync::Arc, task::Waker, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    task::Waker,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use futures::future::BoxFuture;
 use redlock_core::Moment;
@@ -24,6 +29,8 @@ pub(super) struct SimState {
     /// How many events were added.
     event_count: u64,
     clients: Vec<ClientState>,
+    /// The wall clock of every client that hasn't set its own.
+    wall_clock: WallClock,
     pub(super) step_time: Duration,
     /// The probability that a client stalls after reading its clock, and the maximum stall
     /// duration.
@@ -67,8 +74,16 @@ pub(super) enum Event {
     Unfreeze(ClientId),
 }
 
+/// A wall clock that showed `reading` at the true time `set_at`.
+#[derive(Clone, Copy)]
+struct WallClock {
+    set_at: Moment,
+    reading: SystemTime,
+}
+
 struct ClientState {
     clock: SteppableClock,
+    wall_clock: Option<WallClock>,
     frozen_until: Option<Moment>,
     /// Tasks that became ready while the client was frozen.
     deferred: Vec<TaskId>,
@@ -84,6 +99,10 @@ impl SimState {
             events: BTreeMap::new(),
             event_count: 0,
             clients: Vec::new(),
+            wall_clock: WallClock {
+                set_at: Moment::ORIGIN,
+                reading: UNIX_EPOCH,
+            },
             step_time: Duration::ZERO,
             stalls: (0.0, Duration::ZERO),
             stalled: Duration::ZERO,
@@ -166,6 +185,7 @@ impl SimState {
         let start = u64::try_from(start.as_nanos()).unwrap_or(u64::MAX);
         self.clients.push(ClientState {
             clock: SteppableClock::with_reading(self.now, ServerTime::from_nanos(start)),
+            wall_clock: None,
             frozen_until: None,
             deferred: Vec::new(),
         });
@@ -178,6 +198,21 @@ impl SimState {
 
     pub(super) fn step_clock_forward(&mut self, client: ClientId, duration: Duration) {
         self.clients[client].clock.step_forward(self.now, duration);
+    }
+
+    /// Sets one client's wall clock, or the default one if `client` is `None`.
+    pub(super) fn set_wall_clock(&mut self, client: Option<ClientId>, reading: SystemTime) {
+        let set_at = self.now;
+        let clock = WallClock { set_at, reading };
+        match client {
+            Some(client) => self.clients[client].wall_clock = Some(clock),
+            None => self.wall_clock = clock,
+        }
+    }
+
+    pub(super) fn wall_clock(&self, client: ClientId) -> SystemTime {
+        let clock = self.clients[client].wall_clock.unwrap_or(self.wall_clock);
+        clock.reading + self.now.duration_since(clock.set_at)
     }
 
     /// Reads a client's clock.
