@@ -10,7 +10,7 @@
 //! | `blocked_runtime` | Holders that never yield to the runtime |
 //! | `shared_client` | One client shared by workers that each have a runtime |
 //! | `process_exit` | Processes that exit while holding a lock |
-//! | `deploys` | The book's scheduler example during a rolling deploy |
+//! | `deploys` | Schedules during a rolling deploy, on async, blocking and CLI hosts |
 //!
 //! The secret leak checks in `tests/logging` and some CLI tests also run on every backend.
 

@@ -1,7 +1,15 @@
 //! Verifies how each way that a scheduled job's call can end is logged and counted, against an
 //! in-memory node in virtual time.
 
-use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    future::pending,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind, SimRandom};
@@ -90,6 +98,34 @@ fn skip_if_running_skips_without_waiting_or_warning() {
     assert_eq!(lines[..2], [&*skipped; 2]);
     let expected = [("failed", 1), ("ran", 1), ("skipped", 2)];
     assert_eq!(counts, expected.map(|(name, n)| (name.into(), n)).into());
+}
+
+#[test]
+fn schedule_logs_each_attempt_with_its_error() {
+    let (lines, counts) = record(async |_, redlock| {
+        let attempts = AtomicU32::new(0);
+        let (stop, mut signal) = tokio::sync::mpsc::channel::<()>(1);
+        let job = async |_| match attempts.fetch_add(1, Ordering::Relaxed) {
+            0 => Err(anyhow::anyhow!("no\nroute").context("billing failed")),
+            1 => panic!("a bug in the job"),
+            _ => Ok(stop.send(()).await?),
+        };
+        let schedule = redlock.schedule("job", "@hourly");
+        let run = schedule.run_with_shutdown(signal.recv(), job);
+        run.await.unwrap();
+    });
+    let expected = [
+        ("WARN", r#"job_error="billing failed: no\nroute""#),
+        ("WARN", r#"job_error="the job panicked""#),
+        ("INFO", "elapsed=0µs"),
+    ];
+    assert_eq!(lines.len(), expected.len(), "{lines:#?}");
+    for (number, (line, (level, end))) in (1..).zip(lines.iter().zip(expected)) {
+        let attempt = format!(r#":00:00Z" attempt={number} started=true"#);
+        let is_expected = line.starts_with(level) && line.contains(&attempt) && line.ends_with(end);
+        assert!(is_expected, "{line}");
+    }
+    assert_eq!((counts["failed"], counts["ran"]), (2, 1));
 }
 
 /// Makes one call per ending, and names each tick after it.

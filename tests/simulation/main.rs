@@ -21,6 +21,7 @@
 //! | `parked_waiters` | crowds of multi-resource waiters |
 //! | `permits` | semaphores and reader-writer locks |
 //! | `jobs` | periods and windows of scheduled jobs |
+//! | `schedules` | recurring jobs through deploys, failures, outages and clock changes |
 //! | `fencing` | fencing tokens without timing assumptions |
 //! | `quarantine` | node restarts with data loss |
 //! | `redis` | the real Redis node, against fake servers that restart and fail over |
@@ -45,6 +46,7 @@ mod permits;
 mod quarantine;
 mod redis;
 mod rollouts;
+mod schedules;
 mod waiting;
 
 #[test]

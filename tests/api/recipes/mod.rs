@@ -11,6 +11,7 @@ mod permit_fairness;
 mod permit_outages;
 mod reentrant;
 mod rw_lock;
+mod schedule;
 mod semaphore;
 mod semaphore_scans;
 mod settings;

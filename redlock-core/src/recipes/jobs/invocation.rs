@@ -1,7 +1,7 @@
 //! Reports how each invocation of a scheduled job ends.
 
 use std::sync::{
-    Arc, Mutex,
+    Arc, Mutex, OnceLock,
     atomic::{AtomicBool, Ordering},
 };
 
@@ -21,6 +21,10 @@ pub(super) struct Invocation {
     nodes: Arc<Nodes>,
     resources: ResourceSet,
     tick: Option<String>,
+    /// For a schedule, the attempt's number.
+    pub(super) attempt: Option<u32>,
+    /// For a schedule, the job's own error, which has no caller to be returned to.
+    pub(super) job_error: OnceLock<String>,
     invoked_at: Moment,
     has_started: bool,
     /// The error to report if the invocation is dropped without an outcome.
@@ -34,6 +38,8 @@ impl Invocation {
             nodes: Arc::clone(nodes),
             resources: resources.clone(),
             tick: tick.map(str::to_owned),
+            attempt: None,
+            job_error: OnceLock::new(),
             invoked_at: nodes.now(),
             has_started: false,
             error: Mutex::new(None),
@@ -57,9 +63,11 @@ impl Invocation {
             let kind = EventKind::JobFinished {
                 outcome,
                 tick: self.tick.as_deref(),
+                attempt: self.attempt,
                 has_started: self.has_started,
                 elapsed: self.nodes.now().duration_since(self.invoked_at),
                 error,
+                job_error: self.job_error.get().map(String::as_str),
             };
             self.nodes.observers.emit(&self.resources, None, kind);
         }

@@ -1,0 +1,299 @@
+//! Recurring jobs. Each tick is a [`once`](Redlock::once) job, and a [`record`] on the nodes says
+//! which ticks are still owed and how often they have been attempted.
+
+mod calendar;
+mod edit;
+mod planner;
+mod record;
+mod scheduler;
+mod store;
+mod tick;
+
+use std::{future::pending, marker::PhantomData, panic::AssertUnwindSafe, time::Duration};
+
+use futures::FutureExt;
+
+pub use self::{
+    edit::RecordEdit,
+    planner::Skip,
+    record::{RunAttempt, RunSuccess, ScheduleRecord},
+    scheduler::{Run, RunOutcome, Scheduler},
+    tick::{Tick, TickOutput},
+};
+use self::{planner::Limits, scheduler::log_exit};
+use crate::{
+    client::{Lock, Redlock},
+    held::{FencedGuard, Guard},
+    outcome::Error,
+    rules::{Renewal, Retry},
+    runtime::unconstrained,
+    types::ConfigError,
+};
+
+impl Redlock {
+    /// Creates a [`Schedule`], which runs a recurring job on one of the processes that share it.
+    ///
+    /// `expression` is a cron expression with five fields, or six with the second first. `@hourly`,
+    /// `@daily`, `@weekly`, `@monthly` and `@yearly` work too. Times are in UTC unless you set a
+    /// [time zone](Schedule::time_zone).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use redlock_core::{Error, Redlock};
+    /// # async fn bill(_: std::time::SystemTime) -> std::io::Result<()> { Ok(()) }
+    /// # async fn example(redlock: Redlock, signal: impl Future) -> Result<(), Error> {
+    /// redlock
+    ///     .schedule("billing", "0 2 * * *")
+    ///     .time_zone("Europe/Berlin")
+    ///     .run_with_shutdown(signal, async |tick| bill(tick.scheduled_at()).await)
+    ///     .await
+    /// # }
+    /// ```
+    pub fn schedule(&self, name: impl AsRef<str>, expression: impl AsRef<str>) -> Schedule {
+        // The builder's limits are meant for requests, and would cut a long job short.
+        let mut lock = self.lock(name.as_ref()).max_hold(Duration::MAX);
+        lock.timeout = None;
+        Schedule {
+            lock: lock.renewal(Renewal::default()).retry(Retry::default()),
+            expression: expression.as_ref().to_owned(),
+            time_zone: "UTC".to_owned(),
+            limits: Limits {
+                max_attempts: 5,
+                start_within: Duration::MAX,
+            },
+            retention: DEFAULT_RETENTION,
+            guard: PhantomData,
+        }
+    }
+}
+
+/// A recurring job that runs once per scheduled time, or *tick*, however many processes share it.
+/// Created by [`Redlock::schedule`].
+///
+/// Every process runs the same schedule, and they coordinate through the job's lock and a small
+/// record on the nodes:
+///
+/// * **Runs don't overlap**, and the next tick doesn't interrupt a run.
+/// * **A late tick still runs**, for example after a deploy or an outage, until the next one is due.
+///   Older ticks are logged as missed.
+/// * **A tick gets five attempts** across all processes, however they end: with an error, a panic, a
+///   lost lock or a crash.
+/// * **A new or changed schedule starts with its next tick.**
+///
+/// An attempt that was interrupted starts over, so the job should be idempotent.
+///
+/// The type parameter `G` is [`FencedGuard`] after a call to [`fenced`](Self::fenced).
+#[derive(derive_more::Debug)]
+#[must_use = "nothing runs until you call `run`"]
+pub struct Schedule<G = Guard> {
+    lock: Lock,
+    expression: String,
+    time_zone: String,
+    limits: Limits,
+    retention: Duration,
+    #[debug(skip)]
+    guard: PhantomData<fn() -> G>,
+}
+
+impl Schedule {
+    /// Gives each attempt a [fencing token](Lock::fenced), which the job gets from
+    /// [`tick.fence()`](crate::LockHandle::fence).
+    pub fn fenced(self) -> Schedule<FencedGuard> {
+        Schedule {
+            lock: self.lock.fenced().into(),
+            expression: self.expression,
+            time_zone: self.time_zone,
+            limits: self.limits,
+            retention: self.retention,
+            guard: PhantomData,
+        }
+    }
+}
+
+impl<G> Schedule<G> {
+    /// Sets the expression's time zone by its IANA name, such as `Europe/Berlin`. Defaults to UTC,
+    /// whatever the host's zone is.
+    ///
+    /// A job at a fixed time of day runs once when the clocks change. If its time is skipped, it
+    /// runs right after the change, and if its time is repeated, it only runs the first time.
+    pub fn time_zone(mut self, name: impl AsRef<str>) -> Self {
+        name.as_ref().clone_into(&mut self.time_zone);
+        self
+    }
+
+    /// Sets how late an attempt may start, measured from its tick. By default, it may start until
+    /// the next tick is due.
+    ///
+    /// Use this for a job that must not run at another time of day. It has to be at least a second.
+    pub const fn start_within(mut self, lateness: Duration) -> Self {
+        self.limits.start_within = lateness;
+        self
+    }
+
+    /// Sets how many attempts a tick gets across all processes. Defaults to 5, and 1 means that a
+    /// tick starts at most once.
+    ///
+    /// Retries start 1/256, 1/64, 1/16 and then 1/4 of the tick's
+    /// [allowed lateness](Self::start_within) after the previous attempt started, counting at most a
+    /// day. For an hourly job, that is after 14 seconds, 56 seconds, 4 minutes and 15 minutes.
+    pub const fn max_attempts(mut self, attempts: u32) -> Self {
+        self.limits.max_attempts = attempts;
+        self
+    }
+
+    /// Cancels an attempt that runs for longer than this, which counts as a failure. By default, a
+    /// hung job blocks all later ticks until its process exits.
+    ///
+    /// The [builder's limit](crate::RedlockBuilder::max_hold) doesn't apply to schedules.
+    pub fn max_hold(self, max_hold: Duration) -> Self {
+        self.configure_lock(|lock| lock.max_hold(max_hold))
+    }
+
+    /// Sets how long the nodes keep the schedule's record after its next tick is due. Defaults to
+    /// seven days, and has to be at least a second.
+    ///
+    /// If no process runs the schedule for that long, the next one treats it as new.
+    pub const fn retention(mut self, retention: Duration) -> Self {
+        self.retention = retention;
+        self
+    }
+
+    /// Configures the lock that is held while the job runs, for example its [`ttl`](Lock::ttl) or
+    /// [`owner`](Lock::owner).
+    ///
+    /// The TTL has the same default as a [`Job`](crate::Job)'s, which is usually one minute.
+    /// Schedules don't inherit the builder's timeout, retry policy, renewal or maximum hold time.
+    pub fn configure_lock(mut self, configure: impl FnOnce(Lock) -> Lock) -> Self {
+        let is_fenced = self.lock.settings.fencing;
+        self.lock = configure(self.lock);
+        // `G` promises a token even if the closure returns a different lock.
+        self.lock.settings.fencing |= is_fenced;
+        self
+    }
+
+    /// Runs the schedule indefinitely, calling `job` for each attempt that falls to this process.
+    ///
+    /// The job returns `()` or a `Result<(), E>`. Its errors and panics are logged, and the tick is
+    /// [retried](Self::max_attempts). The schedule also outlasts any outage.
+    ///
+    /// As with [`Lock::run`], the job is cancelled the next time it yields after losing the lock, but
+    /// any tasks or threads that it started keep running. Call
+    /// [`tick.check()?`](crate::LockHandle::check) between synchronous steps.
+    ///
+    /// Each attempt runs a fresh clone of the closure, so capture values that aren't `Clone` by
+    /// reference or in an `Arc`.
+    ///
+    /// # Errors
+    ///
+    /// Only fails at startup, if the expression or a setting is invalid, or if the record can't be
+    /// used for a reason that retrying won't fix, such as a wrong password. The error is also logged
+    /// as a warning.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future cancels a running job, which uses up one of the tick's attempts. To let
+    /// the job finish, use [`run_with_shutdown`](Self::run_with_shutdown).
+    pub fn run<F, R>(&self, job: F) -> impl Future<Output = Result<(), Error>> + use<G, F, R>
+    where
+        F: AsyncFnOnce(Tick<G>) -> R + Clone,
+        R: TickOutput,
+    {
+        self.run_with_shutdown(pending::<()>(), job)
+    }
+
+    /// Like [`run`](Self::run), but returns `Ok` once `signal` has completed and no job is running.
+    ///
+    /// The signal can be any future, and its output is ignored. It doesn't interrupt an attempt that
+    /// has been recorded, and if that succeeds during an outage, the call keeps trying to
+    /// [mark it as done](crate::Mark::set). Call [`Redlock::flush`] before `main` returns.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`run`](Self::run).
+    ///
+    /// # Cancel safety
+    ///
+    /// As with [`run`](Self::run), dropping the future cancels a running job.
+    pub fn run_with_shutdown<S, F, R>(
+        &self,
+        signal: S,
+        job: F,
+    ) -> impl Future<Output = Result<(), Error>> + use<G, S, F, R>
+    where
+        S: Future,
+        // With `AsyncFnMut`, the compiler cannot prove that the future is `Send` if the job holds a
+        // reference.
+        F: AsyncFnOnce(Tick<G>) -> R + Clone,
+        R: TickOutput,
+    {
+        let this = self.clone();
+        // Box the signal and the closure, so that large ones aren't copied around on the stack.
+        let mut signal = Box::pin(unconstrained(signal));
+        let job = Box::new(job);
+        async move {
+            let mut scheduler = this.scheduler(Duration::ZERO)?;
+            while let Some((guard, run)) = Box::pin(scheduler.next_run(&mut signal)).await? {
+                let outcome = run_job(&guard, run.tick(&guard), job.clone()).await;
+                // A failure is reported to observers.
+                let _ = Box::pin(scheduler.finish(run, &guard, outcome)).await;
+                if guard.is_valid() {
+                    guard.release().await;
+                }
+            }
+            Ok(())
+        }
+    }
+
+    /// Validates the settings and returns this process's scheduler, which adopts a new schedule as
+    /// of `backdate` ago. Public only for the CLI and the blocking API.
+    #[doc(hidden)]
+    pub fn scheduler(&self, backdate: Duration) -> Result<Scheduler, Error> {
+        Scheduler::new(self, backdate).inspect_err(log_exit)
+    }
+
+    fn check_limits(&self) -> Result<(), ConfigError> {
+        let second = Duration::from_secs(1);
+        let message = if self.limits.max_attempts == 0 {
+            "a tick must be allowed at least one attempt"
+        } else if self.limits.start_within < second {
+            "a tick must be allowed at least one second to start"
+        } else if self.retention < second {
+            "the retention period of a schedule's record must be at least one second"
+        } else {
+            return Ok(());
+        };
+        Err(ConfigError::new(message))
+    }
+}
+
+// Deriving this would require `G: Clone`, which guards don't implement.
+impl<G> Clone for Schedule<G> {
+    fn clone(&self) -> Self {
+        Self {
+            lock: self.lock.clone(),
+            expression: self.expression.clone(),
+            time_zone: self.time_zone.clone(),
+            ..*self
+        }
+    }
+}
+
+/// Runs one attempt for as long as the lock is held.
+async fn run_job<G, R: TickOutput>(
+    guard: &Guard,
+    tick: Tick<G>,
+    job: Box<impl AsyncFnOnce(Tick<G>) -> R>,
+) -> RunOutcome {
+    // `while_held` would discard the result if the job's last step outlasted the lock.
+    let mut result = None;
+    let job = async { result = Some(job(tick).await.into_result()) };
+    // Unwind safety: the job's clone of the closure is never used again.
+    let held = AssertUnwindSafe(guard.while_held(job)).catch_unwind();
+    if held.await.is_err() {
+        return RunOutcome::Panicked;
+    }
+    result.map_or(RunOutcome::Cancelled, RunOutcome::Returned)
+}
+
+const DEFAULT_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);

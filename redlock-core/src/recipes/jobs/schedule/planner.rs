@@ -1,0 +1,221 @@
+//! The rules of a schedule, as pure logic: given the record and the time, what should a host do?
+
+use std::time::{Duration, SystemTime};
+
+use super::{
+    calendar::Due,
+    record::{RunAttempt, RunSuccess, ScheduleRecord},
+};
+
+/// What one process knows about its schedule, beyond what is in the record.
+#[derive(Debug)]
+pub(super) struct Planner {
+    id: u64,
+    limits: Limits,
+    /// The earliest time at which this process or the record adopted the schedule. Keeping it here
+    /// lets running processes carry on after the nodes have lost their data.
+    adopted_at: SystemTime,
+    /// Whether the record has had this schedule's ID since the process started. From then on,
+    /// another ID means that a deploy is replacing this process.
+    is_adopted: bool,
+    /// The last success that this process has had or seen.
+    success: Option<RunSuccess>,
+    /// Every tick up to this time is known to have been attempted, or was reported as missed.
+    accounted_until: Option<SystemTime>,
+}
+
+/// The limits on a tick's attempts.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    pub(super) max_attempts: u32,
+    pub(super) start_within: Duration,
+}
+
+/// The reason that a host doesn't start the latest due tick.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Skip {
+    /// The tick has succeeded.
+    Done,
+    /// A later tick has started.
+    Superseded,
+    /// The tick was due before the schedule was adopted.
+    BeforeAdoption,
+    /// The time for starting the tick has passed.
+    TooLate,
+    /// The time for starting the tick passed while this host waited for the job's lock.
+    Busy,
+    /// The tick has used up its attempts.
+    Exhausted,
+    /// The tick's next attempt is due at this time.
+    RetryAt(SystemTime),
+}
+
+impl Planner {
+    /// Creates the planner for a process that adopts the schedule at `adopted_at`, unless the record
+    /// already has.
+    pub(super) const fn new(id: u64, limits: Limits, adopted_at: SystemTime) -> Self {
+        Self {
+            id,
+            limits,
+            adopted_at,
+            is_adopted: false,
+            success: None,
+            accounted_until: None,
+        }
+    }
+
+    /// Learns from the stored record. The other methods expect it to have been observed.
+    pub(super) fn observe(&mut self, stored: Option<ScheduleRecord>, now: SystemTime) {
+        // The clock may have been set back.
+        self.adopted_at = self.adopted_at.min(now);
+        self.accounted_until = self.accounted_until.min(Some(now));
+        if let Some(record) = stored.filter(|record| record.id == self.id) {
+            self.adopted_at = self.adopted_at.min(record.adopted_at);
+            self.is_adopted = true;
+        }
+        let successes = [self.success, stored.and_then(|record| record.success)];
+        let successes = successes.into_iter().flatten();
+        self.success = successes.filter(|it| is_plausible(it.tick, now)).max();
+    }
+
+    /// Returns the record to write if the stored one lacks this process's adoption, or a success
+    /// that it knows of.
+    pub(super) fn repair(&self, stored: Option<ScheduleRecord>) -> Option<ScheduleRecord> {
+        let mut record = stored.unwrap_or(self.record(None));
+        if !self.is_adopted {
+            record.id = self.id;
+            record.adopted_at = self.adopted_at;
+        }
+        let tick = |success: Option<RunSuccess>| success.map(|success| success.tick);
+        if tick(self.success) > tick(record.success) {
+            record.success = self.success;
+        }
+        (stored != Some(record)).then_some(record)
+    }
+
+    /// Decides whether the tick may still start on any host.
+    ///
+    /// This doesn't need the job's lock, because an attempt in progress can't change the answer.
+    pub(super) fn check_tick(
+        &self,
+        stored: Option<ScheduleRecord>,
+        due: Due,
+        now: SystemTime,
+    ) -> Result<(), Skip> {
+        let attempted = latest_attempt(stored, now).map(|attempt| attempt.tick);
+        let succeeded = self.success.map(|success| success.tick);
+        let tick = Some(due.tick);
+        if succeeded == tick {
+            Err(Skip::Done)
+        } else if attempted.max(succeeded) > tick {
+            Err(Skip::Superseded)
+        } else if due.tick <= self.adopted_at && attempted != tick {
+            Err(Skip::BeforeAdoption)
+        } else if !(due.tick..self.deadline(due)).contains(&now) {
+            Err(Skip::TooLate)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the attempt that the holder of the job's lock should start now.
+    pub(super) fn next_attempt(
+        &self,
+        stored: Option<ScheduleRecord>,
+        due: Due,
+        now: SystemTime,
+    ) -> Result<RunAttempt, Skip> {
+        self.check_tick(stored, due, now)?;
+        let previous = latest_attempt(stored, now).filter(|attempt| attempt.tick == due.tick);
+        let made = previous.map_or(0, |attempt| attempt.number);
+        if made >= self.limits.max_attempts {
+            return Err(Skip::Exhausted);
+        }
+        if let Some(previous) = previous {
+            let retry_at = previous.started_at + self.retry_delay(due, made);
+            if now < retry_at {
+                return Err(Skip::RetryAt(retry_at));
+            }
+        }
+        Ok(RunAttempt {
+            tick: due.tick,
+            number: made + 1,
+            started_at: now,
+        })
+    }
+
+    /// Returns this process's own record, with the given attempt.
+    pub(super) const fn record(&self, attempt: Option<RunAttempt>) -> ScheduleRecord {
+        ScheduleRecord {
+            revision: SystemTime::UNIX_EPOCH,
+            id: self.id,
+            adopted_at: self.adopted_at,
+            attempt,
+            success: self.success,
+        }
+    }
+
+    /// Returns the exclusive bounds of the ticks that no host has attempted and that can no longer
+    /// start. Each tick is only included once.
+    pub(super) fn take_missed(
+        &mut self,
+        stored: Option<ScheduleRecord>,
+        due: Due,
+        now: SystemTime,
+    ) -> (SystemTime, SystemTime) {
+        let attempted = stored.and_then(|record| Some(record.attempt?.tick));
+        let succeeded = self.success.map(|success| success.tick);
+        let known = [self.accounted_until, attempted, succeeded];
+        let after = known.into_iter().flatten().fold(self.adopted_at, Ord::max);
+        let is_late = now >= self.deadline(due);
+        let before = if is_late { due.next } else { due.tick };
+        self.accounted_until = Some(after.max(before - Duration::from_secs(1)));
+        (after, before)
+    }
+
+    /// Returns the time from which the tick may no longer start.
+    pub(super) fn deadline(&self, due: Due) -> SystemTime {
+        due.tick + self.allowed_lateness(due)
+    }
+
+    pub(super) const fn is_adopted(&self) -> bool {
+        self.is_adopted
+    }
+
+    pub(super) const fn on_success(&mut self, success: RunSuccess) {
+        self.success = Some(success);
+    }
+
+    fn allowed_lateness(&self, due: Due) -> Duration {
+        due.interval().min(self.limits.start_within)
+    }
+
+    /// Returns the time between the starts of two attempts, given how many have been made. The first
+    /// five attempts span a third of the allowed lateness.
+    fn retry_delay(&self, due: Due, made: u32) -> Duration {
+        let divisor = match made {
+            0 => return Duration::ZERO,
+            1 => 256,
+            2 => 64,
+            3 => 16,
+            _ => 4,
+        };
+        self.allowed_lateness(due).min(DAY) / divisor
+    }
+}
+
+fn latest_attempt(stored: Option<ScheduleRecord>, now: SystemTime) -> Option<RunAttempt> {
+    stored?
+        .attempt
+        .filter(|attempt| is_plausible(attempt.tick, now))
+}
+
+/// Returns `false` for a tick that must have been recorded by a broken clock. Honoring it would stop
+/// the schedule until that time.
+fn is_plausible(tick: SystemTime, now: SystemTime) -> bool {
+    tick <= now + MAX_CLOCK_SKEW
+}
+
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
+
+const DAY: Duration = Duration::from_secs(24 * 3600);

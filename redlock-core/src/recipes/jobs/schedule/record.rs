@@ -1,0 +1,193 @@
+//! A schedule's record and its stored format.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use jiff::Timestamp;
+
+use crate::types::{ConfigError, Owner};
+
+/// What the hosts of a schedule share. Of two records, the greater one is newer.
+///
+/// It's stored as an owner label of comma-separated fields: `v1`, followed by the fields of this
+/// struct in order. Times are in milliseconds since the Unix epoch, the ID is in hexadecimal, and the
+/// fields of a missing attempt or success are empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ScheduleRecord {
+    /// Increases with every write. It follows the writer's clock, so that a record outranks those
+    /// that its writer couldn't see, such as one on a node that was down while the others lost their
+    /// data.
+    pub(super) revision: SystemTime,
+    /// A hash of the cron expression and the time zone.
+    pub(super) id: u64,
+    /// When that expression and zone were adopted.
+    pub adopted_at: SystemTime,
+    /// The latest attempt.
+    pub attempt: Option<RunAttempt>,
+    /// The last success.
+    pub success: Option<RunSuccess>,
+}
+
+/// An attempt to run a tick, which is recorded before it starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RunAttempt {
+    /// The tick.
+    pub tick: SystemTime,
+    /// How many attempts the tick has had, including this one. Zero after a reset.
+    pub number: u32,
+    /// When the attempt started.
+    pub started_at: SystemTime,
+}
+
+/// A tick that has succeeded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RunSuccess {
+    /// The tick.
+    pub tick: SystemTime,
+    /// When the job finished.
+    pub finished_at: SystemTime,
+}
+
+impl ScheduleRecord {
+    /// Decodes the owner label of a record's key. Returns `None` if its format is unknown.
+    #[must_use]
+    pub fn from_label(label: &str) -> Option<Self> {
+        let fields: Vec<_> = label.split(',').collect();
+        let (head, rest) = fields.split_at_checked(4)?;
+        let (attempt, success) = rest.split_at_checked(3)?;
+        let [VERSION, revision, id, adopted_at] = *head else {
+            return None;
+        };
+        let attempt = match *attempt {
+            ["", "", ""] => None,
+            [tick, number, started_at] => Some(RunAttempt {
+                tick: parse_time(tick)?,
+                number: number.parse().ok()?,
+                started_at: parse_time(started_at)?,
+            }),
+            _ => return None,
+        };
+        let success = match *success {
+            ["", ""] => None,
+            [tick, finished_at] => Some(RunSuccess {
+                tick: parse_time(tick)?,
+                finished_at: parse_time(finished_at)?,
+            }),
+            _ => return None,
+        };
+        Some(Self {
+            revision: parse_time(revision)?,
+            id: u64::from_str_radix(id, 16).ok()?,
+            adopted_at: parse_time(adopted_at)?,
+            attempt,
+            success,
+        })
+    }
+
+    /// Encodes the record. Even the largest values fit in a label.
+    pub(super) fn to_label(self) -> Result<Owner, ConfigError> {
+        let revision = millis(self.revision);
+        let id = self.id;
+        let adopted_at = millis(self.adopted_at);
+        let attempt = self.attempt.map_or(",,".to_owned(), |attempt| {
+            let tick = millis(attempt.tick);
+            format!("{tick},{},{}", attempt.number, millis(attempt.started_at))
+        });
+        let success = self.success.map_or(",".to_owned(), |success| {
+            format!("{},{}", millis(success.tick), millis(success.finished_at))
+        });
+        Owner::try_new(format!(
+            "{VERSION},{revision},{id:016x},{adopted_at},{attempt},{success}"
+        ))
+    }
+
+    /// Returns this record with the revision that it needs in order to replace `previous`.
+    pub(super) fn replacing(self, previous: Option<Self>, now: SystemTime) -> Self {
+        let next = previous.map(|previous| previous.revision + Duration::from_millis(1));
+        let revision = next.map_or(now, |next| next.max(now));
+        Self { revision, ..self }
+    }
+}
+
+fn millis(time: SystemTime) -> u128 {
+    let elapsed = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    elapsed.as_millis()
+}
+
+/// Parses a time. The result is before the year 10000, so adding to it can't overflow.
+fn parse_time(millis: &str) -> Option<SystemTime> {
+    let time = Timestamp::from_millisecond(millis.parse().ok()?).ok()?;
+    time.try_into().ok()
+}
+
+const VERSION: &str = "v1";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn time(millis: u64) -> SystemTime {
+        UNIX_EPOCH + Duration::from_millis(millis)
+    }
+
+    /// Every later release must read these labels.
+    #[test]
+    fn format_is_stable() {
+        let adopted = ScheduleRecord {
+            revision: time(1),
+            id: 0xab,
+            adopted_at: time(2),
+            attempt: None,
+            success: None,
+        };
+        let complete = ScheduleRecord {
+            attempt: Some(RunAttempt {
+                tick: time(3000),
+                number: 4,
+                started_at: time(3005),
+            }),
+            success: Some(RunSuccess {
+                tick: time(1000),
+                finished_at: time(1006),
+            }),
+            ..adopted
+        };
+        for (record, label) in [
+            (adopted, "v1,1,00000000000000ab,2,,,,,"),
+            (complete, "v1,1,00000000000000ab,2,3000,4,3005,1000,1006"),
+        ] {
+            assert_eq!(record.to_label().unwrap().as_str(), label);
+            assert_eq!(ScheduleRecord::from_label(label), Some(record));
+        }
+    }
+
+    #[test]
+    fn largest_record_fits_in_a_label() {
+        let end = Timestamp::MAX.as_second() * 1000;
+        let label = format!(
+            "v1,{end},ffffffffffffffff,{end},{end},{},{end},{end},{end}",
+            u32::MAX
+        );
+        assert_eq!(
+            ScheduleRecord::from_label(&label)
+                .unwrap()
+                .to_label()
+                .unwrap()
+                .as_str(),
+            label
+        );
+    }
+
+    #[test]
+    fn unknown_formats_are_rejected() {
+        for label in [
+            "v2,1,ab,2,,,,,",
+            "v1,1,ab,2,,,,",
+            "v1,1,ab,2,,,,,,",
+            "v1,1,ab,2,3000,,3005,,",
+            "v1,1,ab,999999999999999999,,,,,",
+            "host-1",
+        ] {
+            assert_eq!(ScheduleRecord::from_label(label), None, "{label}");
+        }
+    }
+}

@@ -1,0 +1,431 @@
+//! The loop that applies a schedule's rules to the nodes. The async API, the blocking API and the
+//! CLI share it, and only differ in how they run the job.
+
+use std::{
+    future::pending,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use futures::{FutureExt, select_biased};
+
+use super::{
+    Schedule,
+    calendar::{Calendar, Due, format_tick},
+    planner::{Planner, Skip},
+    record::{RunAttempt, RunSuccess, ScheduleRecord},
+    store::{Snapshot, Store},
+    tick::Tick,
+};
+use crate::{
+    client::Lock,
+    events::EventKind,
+    fanout::Nodes,
+    held::{Guard, LockHandle},
+    outcome::Error,
+    recipes::{
+        jobs::{Job, Mark, acquire_unless_done, invocation::Invocation, mark::RunIdentity},
+        leader::log_error,
+    },
+    rules::Renewal,
+    types::{ConfigError, ResourceSet},
+};
+
+/// One process's part in a schedule.
+#[derive(Debug)]
+pub struct Scheduler {
+    lock: Lock,
+    name: ResourceSet,
+    calendar: Calendar,
+    retention: Duration,
+    store: Store,
+    planner: Planner,
+}
+
+/// An attempt that has been recorded, and that its host must pass to [`Scheduler::finish`].
+#[derive(Debug)]
+pub struct Run {
+    tick: SystemTime,
+    mark: Mark,
+}
+
+/// How a job ended.
+#[derive(Debug)]
+pub enum RunOutcome {
+    /// The job returned this result.
+    Returned(Result<(), String>),
+    /// The job panicked.
+    Panicked,
+    /// The job was stopped because the lock was lost.
+    Cancelled,
+}
+
+/// An attempt that is due, while this process holds the job's lock.
+struct Claim {
+    guard: Guard,
+    mark: Mark,
+    snapshot: Snapshot,
+    attempt: RunAttempt,
+}
+
+/// The reason that a step didn't start an attempt.
+#[derive(derive_more::From)]
+enum NoRun {
+    Skip(Skip),
+    Error(Error),
+    Shutdown,
+}
+
+impl Scheduler {
+    /// Validates the settings. If the record lacks the schedule, it's adopted as of `backdate` ago.
+    pub(super) fn new<G>(schedule: &Schedule<G>, backdate: Duration) -> Result<Self, Error> {
+        let lock = schedule.lock.clone();
+        let nodes = &lock.client.nodes;
+        let name = lock.resources()?;
+        let calendar = Calendar::new(&schedule.expression, &schedule.time_zone)?;
+        schedule.check_limits()?;
+        let now = nodes.runtime.wall_clock();
+        let due = calendar.due(now)?;
+        let scheduler = Self {
+            store: Store::new(nodes, lock.key_prefix(), name.first())?,
+            planner: Planner::new(calendar.id(), schedule.limits, now - backdate),
+            retention: schedule.retention,
+            calendar,
+            name,
+            lock,
+        };
+        scheduler.check_ttls(due)?;
+        scheduler.emit(EventKind::JobCreated);
+        Ok(scheduler)
+    }
+
+    /// Waits until this process has to make an attempt. Returns `None` once `signal` completes.
+    ///
+    /// # Errors
+    ///
+    /// Only fails at startup, and only if retrying can't help.
+    pub async fn next_run(
+        &mut self,
+        signal: &mut (impl Future + Unpin),
+    ) -> Result<Option<(Guard, Run)>, Error> {
+        let mut failing_tick = None;
+        loop {
+            let due = self.calendar.due(self.now())?;
+            let resume_at = match self.step(due, signal).await {
+                Ok(run) => return Ok(Some(run)),
+                Err(NoRun::Shutdown) => return Ok(None),
+                Err(NoRun::Skip(Skip::Busy)) => continue,
+                Err(NoRun::Skip(Skip::RetryAt(time))) => time,
+                Err(NoRun::Skip(Skip::Exhausted)) => {
+                    self.warn(due, "the tick has used up its attempts", None);
+                    due.next
+                }
+                Err(NoRun::Skip(_)) => due.next,
+                Err(NoRun::Error(error)) if is_permanent(&error) && !self.planner.is_adopted() => {
+                    log_exit(&error);
+                    return Err(error);
+                }
+                Err(NoRun::Error(error)) => {
+                    if failing_tick.replace(due) != Some(due) {
+                        self.warn(due, "the schedule is retrying after an error", Some(&error));
+                    }
+                    self.now() + ERROR_DELAY
+                }
+            };
+            let wait = self.wait_until(due, resume_at);
+            if unless(&mut *signal, wait).await.is_none() {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Starts an attempt at the latest due tick, or returns why none is due.
+    ///
+    /// # Errors
+    ///
+    /// Fails if retrying can't help, or if an outage outlasts the tick or the lock's timeout.
+    pub async fn due_run(&mut self) -> Result<Result<(Guard, Run), Skip>, Error> {
+        let started = self.now();
+        let due = self.calendar.due(started)?;
+        let timeout = self.lock.timeout.unwrap_or(Duration::MAX);
+        let give_up_at = due.next.min(started + timeout.min(due.interval()));
+        loop {
+            match self.step(due, &mut pending::<()>()).await {
+                Ok(run) => return Ok(Ok(run)),
+                Err(NoRun::Skip(skip)) => return Ok(Err(skip)),
+                Err(NoRun::Error(error))
+                    if is_permanent(&error) || self.now() + ERROR_DELAY >= give_up_at =>
+                {
+                    return Err(error);
+                }
+                Err(_) => self.sleep(ERROR_DELAY).await,
+            }
+        }
+    }
+
+    /// Reports how an attempt ended, and stores a success.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the job succeeded, but its mark couldn't be set.
+    pub async fn finish(
+        &mut self,
+        run: Run,
+        guard: &Guard,
+        outcome: RunOutcome,
+    ) -> Result<(), Error> {
+        let job_error = match outcome {
+            RunOutcome::Returned(Ok(())) => return self.store_success(run, guard).await,
+            RunOutcome::Returned(Err(error)) => Some(error),
+            RunOutcome::Panicked => Some("the job panicked".to_owned()),
+            RunOutcome::Cancelled => None,
+        };
+        if let Some((invocation, error)) = run.mark.invocation.as_ref().zip(job_error) {
+            invocation.job_error.get_or_init(|| error);
+        }
+        run.mark.report_failure(guard.check().err().as_ref());
+        Ok(())
+    }
+
+    async fn store_success(&mut self, run: Run, guard: &Guard) -> Result<(), Error> {
+        let Run { tick, mark } = run;
+        let finished_at = self.now();
+        self.planner.on_success(RunSuccess { tick, finished_at });
+        mark.set().await?;
+        // If this fails, the mark still tells the other hosts, and the next step repairs the record.
+        let _ = self.repair(guard).await;
+        Ok(())
+    }
+
+    /// Starts an attempt at the tick if one is due.
+    async fn step(
+        &mut self,
+        due: Due,
+        signal: &mut (impl Future + Unpin),
+    ) -> Result<(Guard, Run), NoRun> {
+        let claim = unless(signal, Box::pin(self.claim(due))).await;
+        // A recorded attempt counts, so the signal must not come between the record and the job.
+        Ok(self.start(due, claim.ok_or(NoRun::Shutdown)??).await?)
+    }
+
+    /// Waits for the job's lock, and checks that an attempt is due.
+    async fn claim(&mut self, due: Due) -> Result<Claim, NoRun> {
+        let job = self.job(due);
+        let lock = job.lock_with_defaults();
+        let (guard, mark) = loop {
+            let stored = self.sync(&lock, due).await?;
+            self.planner.check_tick(stored, due, self.now())?;
+
+            let mark = Mark::new(&lock, &job.identity).map_err(Error::from)?;
+            let spec = lock.spec().map_err(Error::from)?;
+            let acquisition = lock.clone().retry(mark.retry).acquisition(spec);
+            let too_late = self.wait_until(due, self.planner.deadline(due));
+            let acquired = unless(too_late, acquire_unless_done(&acquisition, &mark)).await;
+            if let Some(guard) = acquired.ok_or(Skip::Busy)?? {
+                break (guard, mark);
+            }
+            // Only the record says when the job finished, so assume the earliest possible time.
+            let tick = due.tick;
+            let finished_at = tick;
+            self.planner.on_success(RunSuccess { tick, finished_at });
+        };
+        let snapshot = self.store.read().await?;
+        let now = self.now();
+        self.planner.observe(snapshot.record, now);
+        match self.planner.next_attempt(snapshot.record, due, now) {
+            Ok(attempt) => Ok(Claim {
+                guard,
+                mark,
+                snapshot,
+                attempt,
+            }),
+            Err(skip) => {
+                guard.release().await;
+                Err(skip.into())
+            }
+        }
+    }
+
+    /// Records an attempt.
+    async fn start(&self, due: Due, claim: Claim) -> Result<(Guard, Run), Error> {
+        let Claim {
+            guard,
+            mut mark,
+            snapshot,
+            attempt,
+        } = claim;
+        let record = self.planner.record(Some(attempt));
+        self.write(&guard, snapshot, record).await?;
+        let tick = due.tick;
+        let mut invocation = Invocation::new(self.nodes(), &self.name, Some(&format_tick(tick)));
+        invocation.attempt = Some(attempt.number);
+        mark.invocation = Some(invocation.start());
+        Ok((guard, Run { tick, mark }))
+    }
+
+    /// Reads the record, reports on it, and adds anything that it lacks.
+    async fn sync(&mut self, lock: &Lock, due: Due) -> Result<Option<ScheduleRecord>, NoRun> {
+        let stored = self.store.peek().await?;
+        self.planner.observe(stored, self.now());
+        self.report(stored, due);
+        if self.planner.repair(stored).is_none() {
+            return Ok(stored);
+        }
+        let acquired = unless(self.wait_until(due, due.next), lock.acquire()).await;
+        let guard = acquired.ok_or(Skip::Busy)??;
+        let stored = self.repair(&guard).await?;
+        guard.release().await;
+        Ok(stored)
+    }
+
+    /// Adds this process's adoption and last success to the record, and returns the result.
+    async fn repair(&mut self, guard: &Guard) -> Result<Option<ScheduleRecord>, Error> {
+        let snapshot = self.store.read().await?;
+        self.planner.observe(snapshot.record, self.now());
+        let Some(record) = self.planner.repair(snapshot.record) else {
+            return Ok(snapshot.record);
+        };
+        self.write(guard, snapshot, record).await?;
+        self.planner.observe(Some(record), self.now());
+        Ok(Some(record))
+    }
+
+    async fn write(
+        &self,
+        guard: &Guard,
+        snapshot: Snapshot,
+        record: ScheduleRecord,
+    ) -> Result<(), Error> {
+        guard.check()?;
+        let now = self.now();
+        let until_next = self.calendar.due(now)?.next.duration_since(now);
+        let ttl = until_next
+            .unwrap_or_default()
+            .saturating_add(self.retention);
+        self.store.write(snapshot, record, now, ttl).await
+    }
+
+    /// Tells observers about the last success and any missed ticks.
+    fn report(&mut self, stored: Option<ScheduleRecord>, due: Due) {
+        let known = self.planner.record(None);
+        self.emit(EventKind::ScheduleRead {
+            last_success: known.success.map(|success| success.finished_at),
+            adopted_at: known.adopted_at,
+        });
+        let (after, before) = self.planner.take_missed(stored, due, self.now());
+        let ticks = self.calendar.ticks_after(after).take(MAX_MISSED_TICKS);
+        let mut missed = ticks.take_while(|tick| *tick < before);
+        if let Some(first) = missed.next() {
+            self.emit(EventKind::TicksMissed {
+                count: 1 + missed.count(),
+                first: &format_tick(first),
+            });
+        }
+    }
+
+    /// Checks that the nodes accept the TTLs of the lock, the mark and the record.
+    fn check_ttls(&self, due: Due) -> Result<(), ConfigError> {
+        let job = self.job(due);
+        let lock = job.lock_with_defaults();
+        lock.check()?;
+        drop(Mark::new(&lock, &job.identity)?);
+        let record = lock.renewal(Renewal::off()).max_hold(Duration::MAX);
+        let ttl = due.interval().saturating_add(self.retention);
+        let record = record.ttl(ttl.max(self.lock.settings.ttl()));
+        record.check().map_err(|error| {
+            ConfigError::new(format!(
+                "the nodes cannot keep the schedule's record for its retention period: {error}"
+            ))
+        })
+    }
+
+    /// Returns the job that [`once`](crate::Redlock::once) would create for the tick.
+    fn job(&self, due: Due) -> Job {
+        Job {
+            lock: self.lock.clone(),
+            identity: RunIdentity::Tick {
+                tick: format_tick(due.tick),
+                window: due.interval(),
+            },
+            mark_done_on_error: false,
+            skip_if_running: false,
+        }
+    }
+
+    /// Waits until the wall clock reaches `time`, or until another tick is the latest due one.
+    async fn wait_until(&self, due: Due, time: SystemTime) {
+        loop {
+            let now = self.now();
+            let remaining = time.min(due.next).duration_since(now).unwrap_or_default();
+            if remaining.is_zero() || !due.contains(now) {
+                return;
+            }
+            // Timers follow neither a change of the wall clock nor a suspension.
+            self.sleep(remaining.min(CLOCK_CHECK_INTERVAL)).await;
+        }
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        let nodes = self.nodes();
+        nodes.timer(nodes.now().saturating_add(duration)).await;
+    }
+
+    fn warn(&self, due: Due, message: &str, error: Option<&Error>) {
+        let resource = self.name.first();
+        let tick = format_tick(due.tick);
+        let error = error.map(tracing::field::display);
+        let log = || tracing::warn!(target: "redlocks", ?resource, tick, error, "{message}");
+        let _ = catch_unwind(AssertUnwindSafe(log));
+    }
+
+    fn emit(&self, kind: EventKind<'_>) {
+        self.nodes().observers.emit(&self.name, None, kind);
+    }
+
+    fn now(&self) -> SystemTime {
+        self.lock.runtime().wall_clock()
+    }
+
+    fn nodes(&self) -> &Arc<Nodes> {
+        &self.lock.client.nodes
+    }
+}
+
+impl Run {
+    /// Returns the job's argument. `guard` must have a fencing token if `G` is a `FencedGuard`.
+    pub fn tick<G>(&self, guard: &Guard) -> Tick<G> {
+        Tick::new(self.tick, LockHandle::new(guard))
+    }
+
+    /// Returns the mark that tells other hosts that the tick is done.
+    pub const fn mark(&self) -> &Mark {
+        &self.mark
+    }
+}
+
+/// Awaits `future`, or returns `None` if `stop` completes first.
+async fn unless<T>(stop: impl Future, future: impl Future<Output = T>) -> Option<T> {
+    select_biased! {
+        _ = stop.fuse() => None,
+        output = future.fuse() => Some(output),
+    }
+}
+
+/// Logs the error that ends a schedule, since applications often spawn one and never check its
+/// result.
+pub(super) fn log_exit(error: &Error) {
+    log_error("a schedule failed to start", error);
+}
+
+/// Returns `true` if only a person can fix the error.
+fn is_permanent(error: &Error) -> bool {
+    !error.is_transient() && !matches!(error, Error::Lost { .. } | Error::WindowElapsed { .. })
+}
+
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+const ERROR_DELAY: Duration = Duration::from_secs(1);
+
+/// Bounds the time spent counting after a long downtime or a jump of the clock.
+const MAX_MISSED_TICKS: usize = 1000;

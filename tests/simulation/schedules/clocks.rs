@@ -1,0 +1,80 @@
+//! Hosts whose wall clocks are wrong, or jump.
+
+use std::time::Duration;
+
+use super::fleet::{END, Fault, HOUR, on_each_topology, secs};
+
+#[test]
+fn ticks_stay_in_order_when_faster_clock_joins() {
+    on_each_topology(|fleet| {
+        fleet.release.expression = "* * * * * *";
+        fleet.release.job_duration = Duration::from_millis(300);
+        for (index, skew) in [0, 3].into_iter().enumerate() {
+            fleet.start(1);
+            fleet.set_skew(index, skew);
+            fleet.sim.advance(Duration::from_millis(10_500));
+        }
+        fleet.wait(20);
+        let mut ticks = fleet.history().finished.clone();
+        assert!(ticks.len() >= 39, "{ticks:?}");
+        ticks.sort_unstable();
+        ticks.dedup();
+        fleet.assert_finished_by(fleet.now(), &ticks);
+    });
+}
+
+#[test]
+fn suspended_host_starts_tick_on_time() {
+    on_each_topology(|fleet| {
+        fleet.start(1);
+        fleet.go_to(2 * HOUR - 1500);
+        fleet.hosts[0].process.step_clock_forward(secs(1200));
+        fleet.set_skew(0, 1200);
+        fleet.assert_every_tick_finishes();
+        let start = fleet.starts(2 * HOUR)[0] + 1200;
+        assert!(start <= 2 * HOUR + 10, "started late: {start}");
+    });
+}
+
+#[test]
+fn schedule_resumes_after_clock_that_was_a_day_ahead_is_corrected() {
+    on_each_topology(|fleet| {
+        fleet.start(1);
+        fleet.go_to(2 * HOUR - 100);
+        fleet.set_skew(0, 24 * 3600);
+        fleet.go_to(2 * HOUR + 1500);
+        fleet.set_skew(0, 0);
+        // The host couldn't know that these were wrong.
+        fleet.history().finished.retain(|tick| *tick < 24 * HOUR);
+        fleet.history().starts.retain(|start| start.0 < 24 * HOUR);
+        fleet.assert_every_tick_finishes();
+        let reported = fleet.history().last_successes.last().copied().flatten();
+        assert!(reported <= Some(END), "{reported:?} is in the future");
+    });
+}
+
+#[test]
+fn host_checks_clock_again_once_it_has_lock() {
+    on_each_topology(|fleet| {
+        fleet.start(2);
+        fleet.go_to(HOUR - 100);
+        fleet.history().next_fault = Some(Fault::FailAtEnd);
+        // The waiting host gets the lock before its timer lets it notice the jump.
+        fleet.go_to(HOUR + 596);
+        let runner = fleet.take_runner().unwrap();
+        fleet.signal(runner);
+        fleet.set_skew(1 - runner, 3600);
+        fleet.assert_finished_by(HOUR + 1800, &[2 * HOUR]);
+    });
+}
+
+#[test]
+fn clock_that_is_set_back_repeats_nothing() {
+    on_each_topology(|fleet| {
+        fleet.release.job_duration = secs(1);
+        fleet.start(1);
+        fleet.go_to(2 * HOUR + 60);
+        fleet.set_skew(0, -120);
+        fleet.assert_every_tick_finishes();
+    });
+}
