@@ -12,6 +12,9 @@ mod lock;
 mod loss;
 mod recipes;
 mod reentrant;
+#[cfg(feature = "schedule")]
+mod schedule;
+mod shutdown;
 
 pub use admin::{Listing, ListingError};
 pub use compute::GetOrCompute;
@@ -22,6 +25,9 @@ pub use loss::LossSignal;
 pub use recipes::{Job, RwLock, Semaphore};
 pub use redlock::Redlock;
 pub use reentrant::{ReentrantGuard, ReentrantLock};
+#[cfg(feature = "schedule")]
+pub use schedule::Schedule;
+pub use shutdown::Shutdown;
 
 /// Creates a blocking [`Redlock`] with the default settings for one or more independent servers.
 ///

@@ -7,5 +7,6 @@ mod compute;
 mod forwarding;
 mod listing;
 mod release;
+mod shutdown;
 mod support;
 mod threads;
