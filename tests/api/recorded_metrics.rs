@@ -3,10 +3,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
-use redlock_testkit::{MemoryNode, NodeExt};
+use redlock_testkit::{MemoryNode, NodeExt, SimCluster, SimRuntime};
 use redlocks::{
     Redlock,
     node::{Resource, Token, Ttl},
@@ -69,6 +69,13 @@ async fn scenario(observer: Arc<dyn Observer>) {
     let job = redlock.once("job:42", 1, 1_000 * MS);
     job.run(async |_| ()).await.unwrap();
     job.run(async |_| ()).await.unwrap();
+    // A separate client keeps the adoption's lock out of the other counts.
+    let unobserved = Redlock::builder().nodes(nodes.clone()).build().unwrap();
+    for client in [&unobserved, &redlock] {
+        let schedule = client.schedule("job:leap-day", "0 0 29 2 *");
+        let run = schedule.run_with_shutdown(sleep(MS), async |_| ());
+        run.await.unwrap();
+    }
     assert!(redlock.flush(FLUSH_TIMEOUT).await);
 }
 
@@ -227,6 +234,35 @@ fn labeled_job_outcomes_start_from_zero_when_job_is_created() {
     for recorded in [recorded(create), recorded_by_0_24(create)] {
         assert_job_outcomes_are_zero(&recorded, &["billing"]);
     }
+}
+
+#[test]
+fn restarted_host_reports_last_success_and_missed_ticks() {
+    let sim = SimRuntime::new(1);
+    sim.set_wall_clock(UNIX_EPOCH + 600 * SECOND);
+    let cluster = SimCluster::new(&sim, 1);
+    let run_host = |minutes: u32| {
+        let builder = Redlock::builder().nodes(cluster.links());
+        let builder = builder.runtime(sim.to_runtime());
+        let recorded = recorded(|| {
+            let redlock = builder.observer(MetricsObserver::new()).build().unwrap();
+            let schedule = redlock.schedule("report", "@hourly");
+            let schedule = schedule.start_within(60 * SECOND);
+            let job = async |_| sim.sleep(5 * SECOND).await;
+            let run = schedule.run_with_shutdown(sim.sleep(minutes * 60 * SECOND), job);
+            sim.block_on(run).unwrap();
+        });
+        ["last_success_timestamp_seconds", "missed_ticks_total"].map(|name| {
+            let series = &recorded[&format!("redlock_schedule_{name}")].series;
+            series[&vec!["report".to_owned()]].floor()
+        })
+    };
+    // The adoption stands in for a success until there is one.
+    assert_eq!(run_host(1), [600.0, 0.0]);
+    assert_eq!(run_host(60), [3605.0, 0.0]);
+    sim.advance(2 * 3600 * SECOND);
+    assert_eq!(run_host(1), [3605.0, 2.0]);
+    sim.shutdown();
 }
 
 fn client(observer: MetricsObserver) -> Redlock {
