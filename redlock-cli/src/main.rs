@@ -15,6 +15,7 @@ mod overview;
 mod reset;
 #[cfg(unix)]
 mod run;
+mod schedule;
 mod signals;
 
 use std::process;

@@ -4,9 +4,10 @@
 use std::{
     cmp::Reverse,
     collections::BTreeMap,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime},
 };
 
+use redlock_core::ScheduleRecord;
 use redlocks::{
     admin::{Holder, HumanDuration, KeyState, ListedLock, Part, Status},
     node::Resource,
@@ -14,7 +15,7 @@ use redlocks::{
 };
 use serde_json::{Value, json};
 
-use crate::duration::as_millis;
+use crate::{duration::as_millis, schedule};
 
 /// The keys found so far, indexed by resource and then by node.
 #[derive(Default)]
@@ -41,6 +42,8 @@ pub(crate) struct LockSummary {
     is_stuck: bool,
     waiting: usize,
     last_run: Option<CompletedRun>,
+    /// For a schedule, this takes precedence over `last_run`.
+    record: Option<ScheduleRecord>,
 }
 
 /// A scheduled job's successful run.
@@ -112,6 +115,15 @@ impl StoredKeys {
         nodes.insert(node.to_owned(), key);
     }
 
+    /// Returns the newest schedule record among the keys.
+    pub(crate) fn record(&self) -> Option<ScheduleRecord> {
+        let records = self
+            .0
+            .iter()
+            .filter_map(|(key, nodes)| newest_record(key, nodes));
+        records.map(|(_, record)| record).max()
+    }
+
     /// Returns the rows, sorted by name.
     pub(crate) fn rows(&self, quorum: Quorum, options: ListOptions) -> Vec<LockSummary> {
         let needed = if options.minority_keys {
@@ -120,9 +132,21 @@ impl StoredKeys {
             quorum.majority()
         };
         let mut rows = BTreeMap::new();
-        // The nodes are read at slightly different times, so a contended lock may show a different
-        // holder on each.
-        for (resource, nodes) in self.0.iter().filter(|(_, nodes)| nodes.len() >= needed) {
+        for (resource, nodes) in &self.0 {
+            // Each node picks its own key for a record, so a single node is enough.
+            if let Some((name, record)) =
+                newest_record(resource, nodes).filter(|_| !options.internal)
+            {
+                let row = rows.entry((name.clone(), LockKind::Lock));
+                let row = row.or_insert_with(|| LockSummary::new(name, LockKind::Lock));
+                row.record = row.record.max(Some(record));
+                continue;
+            }
+            // The nodes are read at slightly different times, so a contended lock may show a
+            // different holder on each.
+            if nodes.len() < needed {
+                continue;
+            }
             let mut holds = group_by_holder(nodes, quorum);
             let is_old = |hold: &HolderKeys| hold.holder.held_for() > Some(MAX_HANDOFF_DURATION);
             let is_split = holds
@@ -150,6 +174,18 @@ impl StoredKeys {
         }
         rows.into_values().collect()
     }
+}
+
+/// If the key stores a schedule's record, returns the schedule's name and the newest copy.
+fn newest_record(
+    resource: &Resource,
+    nodes: &BTreeMap<String, NodeKey>,
+) -> Option<(Resource, ScheduleRecord)> {
+    let (name, Part::Record(_)) = resource.as_part()? else {
+        return None;
+    };
+    let labels = nodes.values().filter_map(|key| key.owner.as_deref());
+    Some((name, labels.filter_map(ScheduleRecord::from_label).max()?))
 }
 
 /// The role that a key plays in its row.
@@ -214,6 +250,7 @@ impl LockSummary {
             is_stuck: false,
             waiting: 0,
             last_run: None,
+            record: None,
         }
     }
 
@@ -293,7 +330,7 @@ impl LockSummary {
                 Some("no majority".to_owned())
             }
             LockKind::Lock if self.is_held() => Some("held".to_owned()),
-            LockKind::Lock if self.last_run.is_some() && self.waiting == 0 => None,
+            LockKind::Lock if self.last_run().is_some() && self.waiting == 0 => None,
             LockKind::Computation if self.is_held() => Some("being computed".to_owned()),
             LockKind::Lock | LockKind::Computation => Some("changing hands".to_owned()),
         };
@@ -310,8 +347,12 @@ impl LockSummary {
         parts.join(", ")
     }
 
-    /// Describes the last successful run, if this is a scheduled job with a recorded run.
+    /// Describes the last successful run, if this is a scheduled job with a recorded run, or a
+    /// schedule's record.
     pub(crate) fn last_run(&self) -> Option<String> {
+        if let Some(record) = &self.record {
+            return Some(schedule::describe(record));
+        }
         let run = self.last_run.as_ref()?;
         let ago = run
             .holder
@@ -345,10 +386,18 @@ impl LockSummary {
             "nodes": oldest.map(|hold| &hold.nodes[..]).unwrap_or_default(),
             "waiting": self.waiting,
             "last_run": self.last_run_to_json(),
+            "schedule": self.record.as_ref().map(schedule::to_json),
         })
     }
 
     pub(crate) fn last_run_to_json(&self) -> Value {
+        if let Some(success) = self.record.and_then(|record| record.success) {
+            return json!({
+                "host": null,
+                "ran_at_ms": schedule::unix_millis(success.finished_at),
+                "tick": schedule::format_time(success.tick),
+            });
+        }
         let run = self.last_run.as_ref();
         run.map(|run| {
             json!({
@@ -405,11 +454,7 @@ pub(crate) fn holder_to_json(holder: &Holder) -> Value {
 
 /// Unix time in milliseconds.
 fn acquired_at_ms(holder: &Holder) -> Option<u64> {
-    holder
-        .acquired_at()?
-        .duration_since(UNIX_EPOCH)
-        .ok()
-        .map(as_millis)
+    holder.acquired_at().map(schedule::unix_millis)
 }
 
 /// Splits the label of a `--once-per` mark into its start time and host.
@@ -447,7 +492,7 @@ fn escape_name(name: &str) -> String {
     text
 }
 
-fn pluralize(count: usize, singular: &str, plural: &str) -> String {
+pub(crate) fn pluralize(count: usize, singular: &str, plural: &str) -> String {
     format!("{count} {}", if count == 1 { singular } else { plural })
 }
 

@@ -1,10 +1,12 @@
 //! The `reset` subcommand, which forcibly removes a lock's underlying keys.
 
+mod schedule;
+
 use futures::{StreamExt, TryStreamExt, stream};
 use redlocks::{
     Redlock,
     admin::{self, Holder, HumanDuration, KeyState, ListedLock, LockState, Part, Status},
-    node::{Resource, Token},
+    node::{NodeError, Resource, Token},
 };
 use serde_json::{Value, json};
 
@@ -18,7 +20,11 @@ use crate::{
 pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outcome> {
     let redlock = redlock(common)?;
     let name = Resource::new(&*args.name).map_err(Outcome::usage)?;
-    let (Ok(outcome) | Err(outcome)) = if args.last_run {
+    let (Ok(outcome) | Err(outcome)) = if args.attempts {
+        schedule::clear_attempts(&redlock, &name).await
+    } else if args.last_run && schedule::exists(&redlock, &name).await? {
+        schedule::clear_success(&redlock, &name).await
+    } else if args.last_run {
         clear_last_run(&redlock, &name).await
     } else {
         reset_name(&redlock, &name, args).await
@@ -56,7 +62,8 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
     if permits.is_empty() {
         ensure_quorum(&status)?;
         return Err(not_held(format!(
-            "{name:?} is not held: to rerun a scheduled job, use `redlock run` without --once-per"
+            "{name:?} is not held: to rerun a scheduled job, see --attempts and --last-run in \
+             `redlock reset --help`"
         )));
     }
     let resets: Vec<_> = stream::iter(&permits)
@@ -77,10 +84,8 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
     Ok(summarize(redlock, &text, &resets))
 }
 
-/// Removes a job's most recent mark. Every node must respond, because a mark left on even one node
-/// would still cause the job to be skipped.
+/// Removes a job's most recent mark.
 async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, Outcome> {
-    let failed = |error| no_quorum(format!("all nodes must respond to clear a run: {error}"));
     let age = |mark: &ListedLock| {
         (
             mark.holder().and_then(Holder::acquired_at),
@@ -89,14 +94,15 @@ async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, O
     };
     let mut marks = redlock.list(format!("{name}{MARK_SEPARATOR}"))?;
     let mut newest = None;
-    while let Some(mark) = marks.try_next().await.map_err(failed)? {
+    while let Some(mark) = marks
+        .try_next()
+        .await
+        .map_err(|error| node_failed(&error))?
+    {
         newest = newest.into_iter().chain([mark]).max_by_key(age);
     }
     let mark = newest.ok_or_else(|| not_held(format!("no run is recorded for {name:?}")))?;
-    let reset = redlock.reset(mark.resource()).await?;
-    if let Some(error) = reset.nodes().iter().find_map(|node| node.error()) {
-        return Err(failed(error.clone()));
-    }
+    let reset = remove_mark(redlock, mark.resource()).await?;
     let run = match mark.holder().and_then(Holder::held_for) {
         Some(elapsed) => format!("the run that completed {} ago", HumanDuration(elapsed)),
         None => "the last run".to_owned(),
@@ -104,6 +110,20 @@ async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, O
     let tick = for_tick(mark.resource());
     let text = format!("reset {name:?}: cleared {run}{tick}, so the job can run again");
     Ok(summarize(redlock, &text, &[reset]).detail("tick", mark.resource().mark_tick()))
+}
+
+/// Removes a mark. Every node must respond, because a mark left on even one node would still cause
+/// the job to be skipped.
+async fn remove_mark(redlock: &Redlock, mark: impl AsRef<str>) -> Result<admin::Reset, Outcome> {
+    let reset = redlock.reset(mark).await?;
+    match reset.nodes().iter().find_map(|node| node.error()) {
+        Some(error) => Err(node_failed(error)),
+        None => Ok(reset),
+    }
+}
+
+fn node_failed(error: &NodeError) -> Outcome {
+    no_quorum(format!("all nodes must respond to clear a run: {error}"))
 }
 
 /// Returns the key's state on each node that stores it.

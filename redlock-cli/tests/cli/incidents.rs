@@ -180,7 +180,7 @@ async fn reset_allows_rerun_only_with_last_run_flag(kind: BackendKind) {
             .is_some()
     };
     assert!(runs("monday").await);
-    wait_for_output(&urls, &["reset", "report", "--json"], "without --once-per").await;
+    wait_for_output(&urls, &["reset", "report", "--json"], "--last-run").await;
     assert!(runs("tuesday").await);
     wait_for_output(&urls, &["reset", "report", "--last-run"], "can run again").await;
     assert_eq!([runs("monday").await, runs("tuesday").await], [false, true]);

@@ -31,6 +31,8 @@ mod postgres;
 mod postgres_urls;
 #[cfg(unix)]
 mod run;
+#[cfg(target_os = "linux")]
+mod schedules;
 #[cfg(unix)]
 mod shared_pgbouncer;
 #[cfg(unix)]
