@@ -70,27 +70,19 @@ pub(super) async fn list_filters_by_prefix(context: &Context<'_>) -> RuleResult 
         "ключ",
         "ключи",
     ];
-    for name in names {
-        context.acquire(&resource(name), &token("mine")).await?;
-    }
-    for prefix in names
-        .into_iter()
-        .chain(["", "nothing", "aa", "*", "?", "[", "\\", "кл"])
-    {
-        let found = list(context, prefix).await?;
-        let mut expected: Vec<_> = names
-            .into_iter()
-            .filter(|name| name.starts_with(prefix))
-            .map(resource)
-            .collect();
-        expected.sort_unstable();
-        ensure!(
-            found.keys().eq(&expected),
-            "`list` returned {:?} for the prefix {prefix:?}.",
-            found.keys()
-        );
-    }
-    Ok(())
+    let prefixes = ["", "nothing", "aa", "*", "?", "[", "\\", "кл"];
+    expect_listed_by_prefix(context, &names, &prefixes).await
+}
+
+/// Collations ignore punctuation or sort it last, put digits after letters, compare numbers by
+/// value, and move letters or pairs of letters: Czech sorts `ch` after `h`, Danish `aa` after `z`,
+/// Estonian `z` before `t`, and Lithuanian `y` before `j`.
+pub(super) async fn list_does_not_depend_on_collation(context: &Context<'_>) -> RuleResult {
+    let names = [
+        "1", "10", "9", "a", "a z", "a0", "aa", "ab", "az", "c", "ch", "ci", "h", "j", "t", "y",
+        "z",
+    ];
+    expect_listed_by_prefix(context, &names, &[""]).await
 }
 
 pub(super) async fn list_excludes_counters(context: &Context<'_>) -> RuleResult {
@@ -276,6 +268,32 @@ pub(super) async fn list_and_reset_fail_when_unreachable(context: &Context<'_>) 
     context.subject.make_unreachable().await?;
     expect_error(node, "list", node.list("", None).await)?;
     expect_error(node, "reset", node.reset(&resource("r")).await)
+}
+
+/// Locks `names`, then lists each of them and each of `other_prefixes` as a prefix.
+async fn expect_listed_by_prefix(
+    context: &Context<'_>,
+    names: &[&str],
+    other_prefixes: &[&str],
+) -> RuleResult {
+    for &name in names {
+        context.acquire(&resource(name), &token("mine")).await?;
+    }
+    for prefix in names.iter().chain(other_prefixes) {
+        let found = list(context, prefix).await?;
+        let mut expected: Vec<_> = names
+            .iter()
+            .filter(|name| name.starts_with(prefix))
+            .map(|&name| resource(name))
+            .collect();
+        expected.sort_unstable();
+        ensure!(
+            found.keys().eq(&expected),
+            "`list` returned {:?} for the prefix {prefix:?}.",
+            found.keys()
+        );
+    }
+    Ok(())
 }
 
 /// Collects the locks from every page.

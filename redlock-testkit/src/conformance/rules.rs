@@ -266,6 +266,8 @@ macro_rules! conformance_rules {
                 "`list` returns all locks with their tokens, and nothing else.";
             list_filters_by_prefix in admin [admin]:
                 "`list` returns the locks whose names start with the prefix, whatever characters it contains.";
+            list_does_not_depend_on_collation in admin [admin]:
+                "`list` finds names that collations order differently. A record store must return its keys in byte order.";
             list_excludes_counters in admin [admin fencing]:
                 "`list` does not return fencing counters.";
             list_excludes_unrelated_data in admin [admin unrelated_data]:

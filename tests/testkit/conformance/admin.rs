@@ -39,6 +39,11 @@ impl Node {
             page.locks.extend(more.locks);
             page.next = more.next;
         }
+        if self.has(ListAssumesByteOrder) && prefix == "c" {
+            // Czech sorts `ch` after `h`, so a range scan ends before it.
+            page.locks
+                .retain(|lock| !lock.resource.as_str().starts_with("ch"));
+        }
         if from.is_none() {
             page.locks.extend(self.spurious_entries(prefix));
         }

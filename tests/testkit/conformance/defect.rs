@@ -100,6 +100,7 @@ pub(crate) enum Defect {
     ListIncludesCounters,
     ListIncludesForeignKeys,
     ListTreatsPrefixesAsPatterns,
+    ListAssumesByteOrder,
     ListIncludesExpiredLocks,
     ListPaginatesByOffset,
     ResetDoesNothing,

@@ -3,6 +3,7 @@
 mod admin;
 mod broken;
 mod coarse_clock;
+mod collation;
 mod defect;
 mod fencing;
 mod memory;

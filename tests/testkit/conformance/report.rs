@@ -42,7 +42,7 @@ async fn unsupported_feature_can_be_skipped_by_name() {
         (Capability::Fencing, "fencing", 17),
         (Capability::Notifications, "notifications", 16),
         (Capability::Queue, "queue", 13),
-        (Capability::Admin, "admin", 12),
+        (Capability::Admin, "admin", 13),
     ] {
         let subject = || {
             let node = MemoryNode::named("a");

@@ -100,6 +100,7 @@ pub(super) const EXPECTED: Expected = &[
     (ListIncludesCounters, "list_excludes_counters"),
     (ListIncludesForeignKeys, "list_excludes_unrelated_data"),
     (ListTreatsPrefixesAsPatterns, "list_filters_by_prefix"),
+    (ListAssumesByteOrder, "list_does_not_depend_on_collation"),
     (ListIncludesExpiredLocks, "list_returns_all_locks"),
     (
         ListPaginatesByOffset,
