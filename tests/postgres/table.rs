@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures::future::join_all;
 use redlock_testkit::NodeExt;
 use redlocks::{
-    node::{FailureKind, Fence, KeyState, LockNode, LockPage, NodeResponse, Vote},
+    node::{FailureKind, Fence, KeyState, LockNode, LockPage, NodeResponse, ResourceSet, Vote},
     postgres::PostgresNode,
 };
 use redlocks_tests::postgres::Postgres;
@@ -185,6 +185,21 @@ async fn setup_is_idempotent_and_keeps_locks() {
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     server.sql(&node.setup_sql()).unwrap();
     assert!(is_held_by_another(acquire(&node, "r", "theirs").await));
+}
+
+#[tokio::test]
+async fn multi_lock_creates_exactly_the_missing_rows() {
+    let server = Postgres::start().unwrap();
+    let node = open(&server.url());
+    assert_eq!(acquire(&node, "b", "mine").await, Vote::granted());
+    assert_eq!(acquire(&node, "d", "past").await, Vote::granted());
+    node.release(resource("d"), &token("past")).await.unwrap();
+
+    let names = ResourceSet::new(["a", "b", "c", "d", "e"].map(resource)).unwrap();
+    let vote = node.acquire(&names, &token("mine"), hour()).await;
+    assert_eq!(vote.unwrap(), Vote::granted());
+    let held = "SELECT string_agg(name, '' ORDER BY name) FROM redlocks.locks_held";
+    assert_eq!(server.sql(held).unwrap(), "abcde");
 }
 
 #[tokio::test]
