@@ -14,10 +14,11 @@ use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use redlocks::{Guard, Redlock, redis_rs::RedisCache};
 use redlocks_tests::server::Server;
+use tokio::runtime::Runtime;
 
 use crate::{
     Failure, Settings,
-    backend::Backend,
+    backend::{Backend, on_pool},
     machine,
     report::{Report, Table, number},
     series::Series,
@@ -37,6 +38,8 @@ pub(crate) struct Options {
 #[derive(Clone, Copy)]
 enum Interface<'a> {
     Async,
+    /// The async API, with a node that borrows an SQLx pool.
+    SqlxPool,
     Blocking,
     Cli(&'a Path),
 }
@@ -112,6 +115,7 @@ pub(crate) fn measure(options: &Options, settings: &Settings) -> Result<Report, 
     let mut columns = vec![
         ("Redis", Backend::redis(1)?, Interface::Async),
         ("PostgreSQL", Backend::postgres("")?, Interface::Async),
+        ("SQLx pool", Backend::postgres("")?, Interface::SqlxPool),
         ("MySQL", Backend::mysql()?, Interface::Async),
         ("Redis, blocking", Backend::redis(1)?, Interface::Blocking),
     ];
@@ -127,14 +131,20 @@ pub(crate) fn measure(options: &Options, settings: &Settings) -> Result<Report, 
         for (_, backend, interface) in &columns {
             let mut times = Vec::new();
             for &size in sizes {
+                let runtime = runtime(settings.threads)?;
+                let urls = backend.urls();
+                let redlock = match interface {
+                    Interface::SqlxPool => runtime.block_on(async { on_pool(&urls[0]) })?,
+                    _ => redlocks::open(urls)?,
+                };
                 let case = Case {
                     feature,
                     size,
                     backend,
-                    redlock: redlocks::open(backend.urls())?,
+                    redlock,
                     cache: RedisCache::open(cache.url())?,
                 };
-                times.extend(case.measure(*interface, settings)?.map(number));
+                times.extend(case.measure(&runtime, *interface, settings)?.map(number));
             }
             row.push(if times.is_empty() {
                 "–".to_owned()
@@ -175,13 +185,13 @@ impl Case<'_> {
     /// Returns the median time in milliseconds, or `None` if the interface lacks the feature.
     fn measure(
         &self,
+        runtime: &Runtime,
         interface: Interface<'_>,
         settings: &Settings,
     ) -> Result<Option<f64>, Failure> {
-        let runtime = runtime(settings.threads)?;
         let held = runtime.block_on(self.prepare())?;
         let time = match interface {
-            Interface::Async => Some(median(settings, |round| {
+            Interface::Async | Interface::SqlxPool => Some(median(settings, |round| {
                 runtime.block_on(asynchronous::run(self, round))
             })?),
             Interface::Blocking => {

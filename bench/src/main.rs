@@ -6,10 +6,13 @@ mod case;
 mod client;
 mod clock;
 mod contention;
+#[cfg(target_os = "linux")]
+mod costs;
 mod faults;
 #[cfg(target_os = "linux")]
 mod features;
 mod hot_lock;
+mod instructions;
 mod load;
 mod machine;
 mod mysql;
@@ -93,6 +96,15 @@ enum Benchmark {
     /// a 2 ms round trip.
     #[cfg(target_os = "linux")]
     Features(features::Options),
+    /// Counts the round trips, connections and server CPU time of expensive cases on MySQL and
+    /// PostgreSQL.
+    #[cfg(target_os = "linux")]
+    Costs,
+    /// Counts the instructions of an uncontended cycle on Redis. Requires Valgrind.
+    Instructions,
+    /// Runs lock/unlock cycles for `instructions`.
+    #[command(hide = true)]
+    Cycles(instructions::Cycles),
     /// Runs a lock client on behalf of a parent benchmark process.
     #[command(hide = true)]
     Worker { kind: ClientKind, urls: Vec<String> },
@@ -144,6 +156,10 @@ fn run(
         Benchmark::Stall(options) => stall::measure(&options, &settings),
         #[cfg(target_os = "linux")]
         Benchmark::Features(options) => features::measure(&options, &settings),
+        #[cfg(target_os = "linux")]
+        Benchmark::Costs => costs::measure(&settings),
+        Benchmark::Instructions => instructions::measure(&settings),
+        Benchmark::Cycles(cycles) => return cycles.run(),
         Benchmark::Worker { kind, urls } => return worker::serve(kind, &urls, settings.threads),
         Benchmark::Spin => return awake::spin(),
     };
