@@ -159,6 +159,23 @@ async fn server_without_a_default_info_section_grants_locks() {
 }
 
 #[tokio::test]
+async fn acl_that_denies_info_all_grants_locks() {
+    let servers = servers::<1>();
+    let envoy = Envoy::new(&servers, &[]).await;
+    let mut acl = vec!["ACL", "SETUSER", "default", "-info"];
+    acl.extend([
+        "+info|server",
+        "+info|memory",
+        "+info|replication",
+        "+info|default",
+    ]);
+    servers[0].cmd::<()>(&acl).unwrap();
+    let node = with_test_timeouts(Node::borrow_unchecked(envoy).unwrap());
+    let guard = client(node).lock("r").await.unwrap();
+    guard.release().await.check().unwrap();
+}
+
+#[tokio::test]
 async fn replica_reads_are_not_mistaken_for_restarts() {
     let servers = servers::<3>();
     let envoy = Envoy::new(&servers[..1], &servers[1..]).await;
