@@ -44,6 +44,16 @@ impl Backend {
         }
     }
 
+    /// Returns the first server's port.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn port(&self) -> u16 {
+        match self {
+            Self::Redis(servers) => servers[0].port(),
+            Self::Postgres { server, .. } => server.port(),
+            Self::MySql(server) => server.port(),
+        }
+    }
+
     /// Returns the number of commands that the first Redis server has executed, including those
     /// called from scripts, or `None` for other backends.
     pub(crate) fn commands(&self) -> Result<Option<u64>, Failure> {

@@ -1,8 +1,6 @@
 //! Counts the round trips, connections and server CPU time of cases that a small change can make
 //! far more expensive, and that the timed benchmarks don't reach.
 
-mod relay;
-
 use std::{
     fs,
     sync::{Arc, mpsc::channel},
@@ -17,9 +15,9 @@ use redlocks::{
 };
 use redlocks_tests::{mysql::MySql, postgres::Postgres};
 
-use self::relay::Relay;
 use crate::{
     Failure, Settings, backend, mysql,
+    relay::Relay,
     report::{Report, Table, number},
     series::Series,
     worker::runtime,

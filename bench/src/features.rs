@@ -4,6 +4,7 @@
 mod asynchronous;
 mod blocking;
 mod cli;
+mod schedule;
 
 use std::{
     path::{Path, PathBuf},
@@ -156,6 +157,7 @@ pub(crate) fn measure(options: &Options, settings: &Settings) -> Result<Report, 
     }
     let mut report = Report::new("Features", &introduction);
     report.add(table);
+    report.add(schedule::measure(settings)?);
     Ok(report)
 }
 

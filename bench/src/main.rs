@@ -20,6 +20,8 @@ mod mysql;
 mod network;
 mod per_key;
 mod postgres;
+#[cfg(target_os = "linux")]
+mod relay;
 mod report;
 mod semaphore;
 mod series;

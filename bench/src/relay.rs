@@ -12,17 +12,17 @@ use std::{
 };
 
 /// Forwards connections to a server until the process exits.
-pub(super) struct Relay {
-    pub(super) url: String,
+pub(crate) struct Relay {
+    pub(crate) url: String,
     state: Arc<Mutex<State>>,
 }
 
 /// The traffic through a [`Relay`], summed over its connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Counts {
-    pub(super) connections: usize,
+pub(crate) struct Counts {
+    pub(crate) connections: usize,
     /// How often a client started sending on a connection that had no request outstanding.
-    pub(super) round_trips: usize,
+    pub(crate) round_trips: usize,
 }
 
 #[derive(Default)]
@@ -38,7 +38,7 @@ struct Trigger {
 
 impl Relay {
     /// Starts a relay for the server at `url`, which listens on the loopback port `port`.
-    pub(super) fn start(url: &str, port: u16) -> io::Result<Self> {
+    pub(crate) fn start(url: &str, port: u16) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let own_port = listener.local_addr()?.port();
         let relay = Self {
@@ -56,13 +56,13 @@ impl Relay {
     }
 
     /// Runs `action` once, before forwarding the next request that contains `text`.
-    pub(super) fn before(&self, text: &'static str, action: impl FnOnce() + Send + 'static) {
+    pub(crate) fn before(&self, text: &'static str, action: impl FnOnce() + Send + 'static) {
         let action = Box::new(action);
         locked(&self.state).trigger = Some(Trigger { text, action });
     }
 
     /// Waits for background requests to stop, then returns the counts and resets them.
-    pub(super) async fn take_counts(&self) -> Counts {
+    pub(crate) async fn take_counts(&self) -> Counts {
         loop {
             let before = locked(&self.state).counts;
             tokio::time::sleep(QUIET_PERIOD).await;
