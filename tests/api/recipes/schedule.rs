@@ -56,7 +56,7 @@ async fn invalid_settings_fail_before_any_request() {
         (daily().max_attempts(0), "at least one attempt"),
         (daily().start_within(MS), "one second to start"),
         (daily().retention(Duration::ZERO), "at least one second"),
-        (daily().retention(Duration::MAX), "must not exceed"),
+        (daily().retention(Duration::MAX), "retention period"),
         (daily().max_hold(Duration::ZERO), "maximum hold time"),
     ] {
         let error = startup_error(schedule).await;

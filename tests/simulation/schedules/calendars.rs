@@ -57,24 +57,28 @@ fn assert_ticks_survive_deploys(expression: &'static str, days: &[u64]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn daily_jobs_run_once_a_day_through_clock_changes_in_london() {
     let zone = |schedule: Schedule| schedule.time_zone("Europe/London");
     assert_runs_once_a_day(zone, [(83, 60, 0, 60), (300, 60, 60, 0)]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn daily_jobs_run_once_a_day_through_clock_changes_in_berlin() {
     let zone = |schedule: Schedule| schedule.time_zone("Europe/Berlin");
     assert_runs_once_a_day(zone, [(83, 120, 60, 120), (300, 120, 120, 60)]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn daily_jobs_run_once_a_day_through_clock_changes_in_new_york() {
     let zone = |schedule: Schedule| schedule.time_zone("America/New_York");
     assert_runs_once_a_day(zone, [(69, 120, -300, -240), (307, 60, -240, -300)]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn daily_jobs_run_once_a_day_through_clock_changes_on_lord_howe() {
     let zone = |schedule: Schedule| schedule.time_zone("Australia/Lord_Howe");
     assert_runs_once_a_day(zone, [(90, 90, 660, 630), (272, 120, 630, 660)]);

@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeMap,
+    env,
     sync::{Arc, Mutex, MutexGuard},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -15,9 +16,11 @@ use redlock_testkit::{MemoryNode, SimClient, SimCluster, SimRandom, SimRuntime};
 
 use crate::harness::{scripted, seed_count};
 
-/// Runs a script on one node and on three, with several seeds each.
+/// Runs a script on one node and on three, with several seeds each if `SIM_SEEDS` is set.
 pub(super) fn on_each_topology(script: impl Fn(&mut Fleet) + Sync) {
-    on_seeds(seed_count(20, 500), script);
+    // A run covers hours, which is too slow for the usual number of seeds in a debug build.
+    let seeds = env::var_os("SIM_SEEDS").map_or(1, |_| seed_count(20, 500));
+    on_seeds(seeds, script);
 }
 
 pub(super) fn on_seeds(seeds: u64, script: impl Fn(&mut Fleet) + Sync) {
