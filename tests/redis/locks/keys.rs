@@ -1,4 +1,4 @@
-//! Verifies the key names that `docs/redis-admin.md` documents as stable against real Redis
+//! Verifies the key names that `docs/keys.md` documents as stable against real Redis
 //! servers. Changing one would break mutual exclusion between client versions.
 
 use std::time::{Duration, UNIX_EPOCH};
@@ -42,7 +42,7 @@ async fn locks_and_recipes_have_the_documented_keys() {
             "report#redlocks:done:tick:monday",
         ]
     );
-    let page = include_str!("../../../docs/redis-admin.md");
+    let page = include_str!("../../../docs/keys.md");
     for key in keys {
         assert!(page.contains(&format!("| `{key}` |")), "{key}");
     }

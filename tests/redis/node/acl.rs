@@ -1,4 +1,4 @@
-//! Verifies against a real Redis server that the ACLs in `docs/redis-admin.md` let an application
+//! Verifies against a real Redis server that the ACLs in `docs/redis.md` let an application
 //! use its own locks but not touch anyone else's.
 
 use redlock_core::{FailureKind, LockNode, Redlock, RestartPolicy};
@@ -12,7 +12,7 @@ use crate::{
 
 /// Runs the documented `ACL SETUSER` commands for `user` and returns a URL with its credentials.
 fn documented_user(server: &Server, user: &str) -> String {
-    let page = include_str!("../../../docs/redis-admin.md");
+    let page = include_str!("../../../docs/redis.md");
     let commands: Vec<_> = page
         .lines()
         .filter(|line| line.starts_with(&format!("ACL SETUSER {user} ")))

@@ -23,7 +23,7 @@ const MANUAL_RULES: &str = "-@all +auth +client|getname +client|id +client|setna
     +ping +role +sentinel|get-master-addr-by-name +sentinel|master +sentinel|myid \
     +sentinel|replicas +sentinel|sentinels";
 
-/// The permissions that `docs/managed-redis.md` lists.
+/// The permissions that `docs/redis-cluster.md` lists.
 const DOCUMENTED_RULES: &str = "-@all +sentinel|get-master-addr-by-name +sentinel|master \
     +subscribe +ping &+switch-master &+try-failover";
 
