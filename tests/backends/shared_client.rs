@@ -1,5 +1,5 @@
 //! Verifies against real servers that `check` starts a client on the caller's runtime, which
-//! `docs/holding.md` relies on for frameworks with one runtime per worker.
+//! `docs/runtimes.md` relies on for frameworks with one runtime per worker.
 //!
 //! Redis is exempt because it reconnects on a worker, and Kubernetes uses the same node as MySQL.
 
