@@ -53,10 +53,7 @@ fn documented_commands_succeed() {
         }
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    assert!(
-        found.contains(&root.join("docs/redis.md")),
-        "{found:?}"
-    );
+    assert!(found.contains(&root.join("docs/redis.md")), "{found:?}");
 }
 
 #[test]
