@@ -128,6 +128,23 @@ fn schedule_logs_each_attempt_with_its_error() {
     assert_eq!((counts["failed"], counts["ran"]), (2, 1));
 }
 
+#[test]
+fn schedule_warns_about_change_and_abandoned_tick() {
+    let lines = log(LevelFilter::WARN, async |nodes, _| {
+        let redlock = Redlock::builder().node(nodes[0].clone()).build().unwrap();
+        for expression in ["* * * * *", "*/1 * * * *"] {
+            let schedule = redlock.schedule("job", expression);
+            let killed = timeout(90 * SECOND, schedule.run(async |_| pending::<()>().await));
+            killed.await.unwrap_err();
+            sleep(120 * SECOND).await;
+        }
+    });
+    for message in ["replaced another expression", "the tick never succeeded"] {
+        let count = lines.iter().filter(|line| line.contains(message)).count();
+        assert_eq!(count, 1, "{message}: {lines:#?}");
+    }
+}
+
 /// Makes one call per ending, and names each tick after it.
 async fn end_calls_in_every_way(node: &FaultyNode<MemoryNode>, redlock: &Redlock) {
     let job = |tick| redlock.once("job", tick, HOUR);

@@ -39,6 +39,12 @@ pub(super) async fn clear_success(redlock: &Redlock, name: &Resource) -> Result<
         let success = record.success.take();
         let success =
             success.ok_or_else(|| not_held(format!("no run is recorded for {name:?}")))?;
+        if record.attempt.is_some_and(|it| it.tick > success.tick) {
+            return Err(not_held(format!(
+                "the last success of {name:?} can't run again, because a later tick has failed: \
+                 use --attempts to rerun that one"
+            )));
+        }
         if let Some(attempt) = record.attempt.as_mut().filter(|it| it.tick == success.tick) {
             attempt.number = 0;
         }
@@ -76,7 +82,10 @@ async fn edit(
     guard.release().await;
     wait_for_slow_nodes(redlock).await;
     let (what, tick) = result?;
-    let text = format!("reset {name:?}: cleared the {what} of tick {tick}, so it can run again");
+    let text = format!(
+        "reset {name:?}: cleared the {what} of tick {tick}, so it can run again \
+         until the next one is due"
+    );
     let outcome = Outcome::new(ExitCode::SUCCESS, "reset").detail("tick", tick);
     Ok(outcome.output(single_line(&text, MAX_MESSAGE_LEN)))
 }

@@ -184,6 +184,25 @@ fn reset_last_run_reruns_successful_tick() {
     let reset = cron.at(TICK + 10, &["reset", "billing", "--last-run"]);
     assert_eq!(reset.code, Some(0), "{reset:?}");
     assert_eq!(cron.call(20, 0) + &cron.call(HOUR, 0), FIRST_TICK);
+
+    // Once a later tick has started, the success stays in the record.
+    cron.call(24 * HOUR, 3);
+    let reset = cron.at(TICK + 25 * HOUR, &["reset", "billing", "--last-run"]);
+    let is_refused = reset.code == Some(1) && reset.stderr.contains("use --attempts");
+    assert!(is_refused, "{reset:?}");
+}
+
+#[test]
+fn only_schedule_that_replaces_another_prints_notice() {
+    let cron = Cron::start();
+    let call = |schedule| {
+        let args = ["run", "a", schedule, "--time-zone=UTC", "--", "true"];
+        cron.at(TICK, &args).stderr
+    };
+    // The ticks in the backdated minute aren't reported as missed.
+    assert_eq!(call("--schedule=*/2 * * * * *"), "");
+    assert!(call("--schedule=@daily").contains("had another schedule"));
+    assert_eq!(call("--schedule=@daily"), "");
 }
 
 /// Calls the CLI at made-up times.

@@ -54,6 +54,47 @@ fn schedule_resumes_after_clock_that_was_a_day_ahead_is_corrected() {
 }
 
 #[test]
+fn host_that_boots_with_old_clock_keeps_recorded_adoption() {
+    on_each_topology(|fleet| {
+        fleet.start(1);
+        fleet.wait(10);
+        fleet.start(1);
+        fleet.set_skew(1, -30 * 24 * 3600);
+        fleet.wait(20);
+        fleet.set_skew(1, 0);
+        fleet.assert_every_tick_finishes();
+        assert_eq!(fleet.history().missed, []);
+    });
+}
+
+#[test]
+fn adoption_by_clock_that_is_a_day_ahead_does_not_stop_schedule() {
+    on_each_topology(|fleet| {
+        fleet.start(1);
+        fleet.set_skew(0, 24 * 3600);
+        fleet.wait(10);
+        fleet.stop(0);
+        fleet.start(1);
+        fleet.assert_every_tick_finishes();
+    });
+}
+
+#[test]
+fn attempt_by_clock_that_is_ahead_does_not_delay_retry() {
+    on_each_topology(|fleet| {
+        fleet.release.expression = "0 1 * * *";
+        fleet.start(1);
+        fleet.wait(10);
+        fleet.history().next_fault = Some(Fault::Hang);
+        fleet.set_skew(0, 20 * 3600);
+        fleet.wait(20);
+        fleet.kill(0);
+        fleet.start(1);
+        fleet.assert_finished_by(END, &[HOUR]);
+    });
+}
+
+#[test]
 fn host_checks_clock_again_once_it_has_lock() {
     on_each_topology(|fleet| {
         fleet.start(2);

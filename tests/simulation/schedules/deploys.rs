@@ -232,6 +232,23 @@ fn shutdown_lets_run_finish_and_ends_waits() {
 }
 
 #[test]
+fn missed_tick_renews_record() {
+    on_seeds(1, |fleet| {
+        fleet.release.configure = |schedule| schedule.start_within(secs(60)).retention(secs(600));
+        fleet.start(1);
+        fleet.go_to(HOUR + 900);
+        fleet.stop(0);
+        fleet.go_to(2 * HOUR + 300);
+        fleet.start(1);
+        fleet.wait(10);
+        fleet.stop(0);
+        fleet.go_to(3 * HOUR + 10);
+        fleet.start(1);
+        fleet.assert_finished_by(END, &[HOUR, 3 * HOUR]);
+    });
+}
+
+#[test]
 fn record_expires_after_its_retention() {
     on_seeds(1, |fleet| {
         fleet.start(1);

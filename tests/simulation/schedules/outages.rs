@@ -106,6 +106,54 @@ fn stalled_write_does_not_use_up_single_attempt() {
     });
 }
 
+#[test]
+fn failed_write_is_taken_back_for_other_hosts() {
+    on_each_topology(|fleet| {
+        fleet.release.configure = |schedule| schedule.max_attempts(1);
+        fleet.start(1);
+        fleet.go_to(2 * HOUR - 100);
+        stall_next_write(fleet);
+        fleet.go_to(2 * HOUR + 30);
+        fleet.signal(0);
+        fleet.wait(200);
+        fleet.start(1);
+        fleet.assert_every_tick_finishes();
+    });
+}
+
+#[test]
+fn attempt_that_is_stored_just_before_outage_still_starts() {
+    on_each_topology(|fleet| {
+        fleet.release.configure = |schedule| schedule.max_attempts(1);
+        fleet.start(1);
+        fleet.go_to(2 * HOUR - 100);
+        for node in fleet.cluster.nodes() {
+            let old = records(node);
+            let is_new = move |key: &Key| old.iter().all(|old| old.token != key.token);
+            let node = node.clone();
+            let cluster = fleet.cluster.clone();
+            let mut is_armed = true;
+            // The node has stored the attempt, but no host hears of it for 90 seconds.
+            fleet.sim.after_each_step(move || {
+                if is_armed && records(&node).len() == 1 {
+                    cluster.network(Network {
+                        drop_reply: 1.0,
+                        ..Network::default()
+                    });
+                }
+                if is_armed && records(&node).iter().any(&is_new) {
+                    is_armed = false;
+                    node.crash();
+                }
+            });
+        }
+        fleet.go_to(2 * HOUR + 90);
+        assert!(fleet.starts(2 * HOUR).is_empty());
+        fleet.cluster.heal();
+        fleet.assert_every_tick_finishes();
+    });
+}
+
 /// Stalls each node for 90 seconds once it has deleted the older of its two record keys.
 fn stall_next_write(fleet: &Fleet) {
     for node in fleet.cluster.nodes() {

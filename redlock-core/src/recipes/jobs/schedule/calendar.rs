@@ -153,7 +153,10 @@ fn has_ambiguous_days(cron: &Cron) -> bool {
 }
 
 fn parse_zone(name: &str) -> Result<TimeZone, ConfigError> {
-    let zone = TimeZone::get(name).ok().filter(|zone| !zone.is_unknown());
+    // These files in the system's database differ from host to host.
+    let is_local = ["localtime", "posixrules"].contains(&&*name.to_ascii_lowercase());
+    let zone = TimeZone::get(name).ok();
+    let zone = zone.filter(|zone| !zone.is_unknown() && !is_local);
     zone.ok_or_else(|| {
         ConfigError::new(format!(
             "the time zone {} is unknown: use an IANA name such as Europe/Berlin or UTC",

@@ -12,16 +12,21 @@ use super::{
 pub(super) struct Planner {
     id: u64,
     limits: Limits,
-    /// The earliest time at which this process or the record adopted the schedule. Keeping it here
-    /// lets running processes carry on after the nodes have lost their data.
-    adopted_at: SystemTime,
-    /// Whether the record has had this schedule's ID since the process started. From then on,
-    /// another ID means that a deploy is replacing this process.
-    is_adopted: bool,
+    /// When this process started the schedule.
+    started_at: SystemTime,
+    /// How long before that it adopts the schedule, if the record doesn't have it yet.
+    backdate: Duration,
+    /// The earliest adoption that the record has shown for this ID. Keeping it here lets running
+    /// processes carry on after the nodes have lost their data. Once it's set, another ID in the
+    /// record means that a deploy is replacing this process.
+    recorded_adoption: Option<SystemTime>,
     /// The last success that this process has had or seen.
     success: Option<RunSuccess>,
     /// Every tick up to this time is known to have been attempted, or was reported as missed.
     accounted_until: Option<SystemTime>,
+    /// The attempts at the latest tick that this process failed to record, and so never started. The
+    /// record may have one of them anyway.
+    unstarted: Vec<RunAttempt>,
 }
 
 /// The limits on a tick's attempts.
@@ -51,46 +56,51 @@ pub enum Skip {
 }
 
 impl Planner {
-    /// Creates the planner for a process that adopts the schedule at `adopted_at`, unless the record
-    /// already has.
-    pub(super) const fn new(id: u64, limits: Limits, adopted_at: SystemTime) -> Self {
+    pub(super) const fn new(id: u64, limits: Limits, now: SystemTime, backdate: Duration) -> Self {
         Self {
             id,
             limits,
-            adopted_at,
-            is_adopted: false,
+            started_at: now,
+            backdate,
+            recorded_adoption: None,
             success: None,
             accounted_until: None,
+            unstarted: Vec::new(),
         }
     }
 
     /// Learns from the stored record. The other methods expect it to have been observed.
     pub(super) fn observe(&mut self, stored: Option<ScheduleRecord>, now: SystemTime) {
         // The clock may have been set back.
-        self.adopted_at = self.adopted_at.min(now);
+        self.started_at = self.started_at.min(now);
         self.accounted_until = self.accounted_until.min(Some(now));
-        if let Some(record) = stored.filter(|record| record.id == self.id) {
-            self.adopted_at = self.adopted_at.min(record.adopted_at);
-            self.is_adopted = true;
-        }
+        let own = stored.filter(|record| record.id == self.id);
+        let adoptions = [self.recorded_adoption, own.map(|record| record.adopted_at)];
+        self.recorded_adoption = adoptions.into_iter().flatten().min();
         let successes = [self.success, stored.and_then(|record| record.success)];
         let successes = successes.into_iter().flatten();
         self.success = successes.filter(|it| is_plausible(it.tick, now)).max();
     }
 
-    /// Returns the record to write if the stored one lacks this process's adoption, or a success
-    /// that it knows of.
-    pub(super) fn repair(&self, stored: Option<ScheduleRecord>) -> Option<ScheduleRecord> {
-        let mut record = stored.unwrap_or(self.record(None));
-        if !self.is_adopted {
+    /// Returns the record to write if the stored one lacks this process's adoption or a success that
+    /// it knows of, or if no attempt is going to renew it for the next tick.
+    pub(super) fn repair(
+        &self,
+        stored: Option<ScheduleRecord>,
+        due: Due,
+        now: SystemTime,
+    ) -> Option<ScheduleRecord> {
+        let mut record = stored.unwrap_or(self.record(None, now));
+        if !self.is_adopted() {
             record.id = self.id;
-            record.adopted_at = self.adopted_at;
+            record.adopted_at = self.adopted_at(now);
         }
         let tick = |success: Option<RunSuccess>| success.map(|success| success.tick);
         if tick(self.success) > tick(record.success) {
             record.success = self.success;
         }
-        (stored != Some(record)).then_some(record)
+        let needs_renewal = record.revision < due.tick && now >= self.deadline(due);
+        (needs_renewal || stored != Some(record)).then_some(record)
     }
 
     /// Decides whether the tick may still start on any host.
@@ -109,7 +119,7 @@ impl Planner {
             Err(Skip::Done)
         } else if attempted.max(succeeded) > tick {
             Err(Skip::Superseded)
-        } else if due.tick <= self.adopted_at && attempted != tick {
+        } else if due.tick <= self.adopted_at(now) && attempted != tick {
             Err(Skip::BeforeAdoption)
         } else if !(due.tick..self.deadline(due)).contains(&now) {
             Err(Skip::TooLate)
@@ -127,11 +137,15 @@ impl Planner {
     ) -> Result<RunAttempt, Skip> {
         self.check_tick(stored, due, now)?;
         let previous = latest_attempt(stored, now).filter(|attempt| attempt.tick == due.tick);
-        let made = previous.map_or(0, |attempt| attempt.number);
+        let is_unstarted = previous.is_some_and(|attempt| self.unstarted.contains(&attempt));
+        let made = previous.map_or(0, |attempt| attempt.number) - u32::from(is_unstarted);
         if made >= self.limits.max_attempts {
             return Err(Skip::Exhausted);
         }
-        if let Some(previous) = previous {
+        if let Some(previous) = previous
+            && !is_unstarted
+            && is_plausible(previous.started_at, now)
+        {
             let retry_at = previous.started_at + self.retry_delay(due, made);
             if now < retry_at {
                 return Err(Skip::RetryAt(retry_at));
@@ -145,11 +159,11 @@ impl Planner {
     }
 
     /// Returns this process's own record, with the given attempt.
-    pub(super) const fn record(&self, attempt: Option<RunAttempt>) -> ScheduleRecord {
+    pub(super) fn record(&self, attempt: Option<RunAttempt>, now: SystemTime) -> ScheduleRecord {
         ScheduleRecord {
             revision: SystemTime::UNIX_EPOCH,
             id: self.id,
-            adopted_at: self.adopted_at,
+            adopted_at: self.adopted_at(now),
             attempt,
             success: self.success,
         }
@@ -166,11 +180,23 @@ impl Planner {
         let attempted = stored.and_then(|record| Some(record.attempt?.tick));
         let succeeded = self.success.map(|success| success.tick);
         let known = [self.accounted_until, attempted, succeeded];
-        let after = known.into_iter().flatten().fold(self.adopted_at, Ord::max);
+        // Backdating an adoption doesn't make the ticks before it missed.
+        let since = match self.recorded_adoption {
+            Some(_) => self.adopted_at(now),
+            None => self.started_at,
+        };
+        let after = known.into_iter().flatten().fold(since, Ord::max);
         let is_late = now >= self.deadline(due);
         let before = if is_late { due.next } else { due.tick };
         self.accounted_until = Some(after.max(before - Duration::from_secs(1)));
         (after, before)
+    }
+
+    /// Returns the tick that `due` replaces in the record, if it was attempted but never succeeded.
+    pub(super) fn abandoned(&self, stored: Option<ScheduleRecord>, due: Due) -> Option<SystemTime> {
+        let tick = stored?.attempt?.tick;
+        let succeeded = self.success.map(|success| success.tick);
+        (succeeded < Some(tick) && tick < due.tick).then_some(tick)
     }
 
     /// Returns the time from which the tick may no longer start.
@@ -179,11 +205,23 @@ impl Planner {
     }
 
     pub(super) const fn is_adopted(&self) -> bool {
-        self.is_adopted
+        self.recorded_adoption.is_some()
     }
 
     pub(super) const fn on_success(&mut self, success: RunSuccess) {
         self.success = Some(success);
+    }
+
+    pub(super) fn on_unrecorded(&mut self, attempt: RunAttempt) {
+        self.unstarted.retain(|other| other.tick == attempt.tick);
+        self.unstarted.push(attempt);
+    }
+
+    fn adopted_at(&self, now: SystemTime) -> SystemTime {
+        let recorded = self
+            .recorded_adoption
+            .filter(|time| is_plausible(*time, now));
+        recorded.unwrap_or(self.started_at - self.backdate)
     }
 
     fn allowed_lateness(&self, due: Due) -> Duration {
@@ -210,10 +248,10 @@ fn latest_attempt(stored: Option<ScheduleRecord>, now: SystemTime) -> Option<Run
         .filter(|attempt| is_plausible(attempt.tick, now))
 }
 
-/// Returns `false` for a tick that must have been recorded by a broken clock. Honoring it would stop
-/// the schedule until that time.
-fn is_plausible(tick: SystemTime, now: SystemTime) -> bool {
-    tick <= now + MAX_CLOCK_SKEW
+/// Returns `false` for a time that must have been recorded by a broken clock. Honoring it would stop
+/// the schedule until then.
+fn is_plausible(time: SystemTime, now: SystemTime) -> bool {
+    time <= now + MAX_CLOCK_SKEW
 }
 
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);

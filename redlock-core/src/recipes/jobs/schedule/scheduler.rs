@@ -14,7 +14,7 @@ use super::{
     Schedule,
     calendar::{Calendar, Due, format_tick},
     planner::{Planner, Skip},
-    record::{RunAttempt, RunSuccess, ScheduleRecord},
+    record::{RunAttempt, RunSuccess, ScheduleRecord, stored_precision},
     store::{Snapshot, Store},
     tick::Tick,
 };
@@ -85,11 +85,11 @@ impl Scheduler {
         let name = lock.resources()?;
         let calendar = Calendar::new(&schedule.expression, &schedule.time_zone)?;
         schedule.check_limits()?;
-        let now = nodes.runtime.wall_clock();
+        let now = stored_precision(nodes.runtime.wall_clock());
         let due = calendar.due(now)?;
         let scheduler = Self {
             store: Store::new(nodes, lock.key_prefix(), name.first())?,
-            planner: Planner::new(calendar.id(), schedule.limits, now - backdate),
+            planner: Planner::new(calendar.id(), schedule.limits, now, backdate),
             retention: schedule.retention,
             calendar,
             name,
@@ -118,7 +118,7 @@ impl Scheduler {
                 Err(NoRun::Skip(Skip::Busy)) => continue,
                 Err(NoRun::Skip(Skip::RetryAt(time))) => time,
                 Err(NoRun::Skip(Skip::Exhausted)) => {
-                    self.warn(due, "the tick has used up its attempts", None);
+                    self.warn(due.tick, "the tick has used up its attempts", None);
                     due.next
                 }
                 Err(NoRun::Skip(_)) => due.next,
@@ -128,7 +128,11 @@ impl Scheduler {
                 }
                 Err(NoRun::Error(error)) => {
                     if failing_tick.replace(due) != Some(due) {
-                        self.warn(due, "the schedule is retrying after an error", Some(&error));
+                        self.warn(
+                            due.tick,
+                            "the schedule is retrying after an error",
+                            Some(&error),
+                        );
                     }
                     self.now() + ERROR_DELAY
                 }
@@ -248,15 +252,25 @@ impl Scheduler {
     }
 
     /// Records an attempt.
-    async fn start(&self, due: Due, claim: Claim) -> Result<(Guard, Run), Error> {
+    async fn start(&mut self, due: Due, claim: Claim) -> Result<(Guard, Run), Error> {
         let Claim {
             guard,
             mut mark,
             snapshot,
             attempt,
         } = claim;
-        let record = self.planner.record(Some(attempt));
-        self.write(&guard, snapshot, record).await?;
+        let abandoned = self.planner.abandoned(snapshot.record, due);
+        let record = self.planner.record(Some(attempt), attempt.started_at);
+        let written = self.write(&guard, snapshot, record).await;
+        written.inspect_err(|_| self.planner.on_unrecorded(attempt))?;
+        // If its host was killed, nothing else has logged that.
+        if let Some(tick) = abandoned {
+            self.warn(
+                tick,
+                "the tick never succeeded, and a later one starts",
+                None,
+            );
+        }
         let tick = due.tick;
         let mut invocation = Invocation::new(self.nodes(), &self.name, Some(&format_tick(tick)));
         invocation.attempt = Some(attempt.number);
@@ -269,7 +283,7 @@ impl Scheduler {
         let stored = self.store.peek().await?;
         self.planner.observe(stored, self.now());
         self.report(stored, due);
-        if self.planner.repair(stored).is_none() {
+        if self.planner.repair(stored, due, self.now()).is_none() {
             return Ok(stored);
         }
         let acquired = unless(self.wait_until(due, due.next), lock.acquire()).await;
@@ -279,11 +293,13 @@ impl Scheduler {
         Ok(stored)
     }
 
-    /// Adds this process's adoption and last success to the record, and returns the result.
+    /// Brings the record up to date if necessary, and returns it.
     async fn repair(&mut self, guard: &Guard) -> Result<Option<ScheduleRecord>, Error> {
         let snapshot = self.store.read().await?;
-        self.planner.observe(snapshot.record, self.now());
-        let Some(record) = self.planner.repair(snapshot.record) else {
+        let now = self.now();
+        let due = self.calendar.due(now)?;
+        self.planner.observe(snapshot.record, now);
+        let Some(record) = self.planner.repair(snapshot.record, due, now) else {
             return Ok(snapshot.record);
         };
         self.write(guard, snapshot, record).await?;
@@ -303,12 +319,17 @@ impl Scheduler {
         let ttl = until_next
             .unwrap_or_default()
             .saturating_add(self.retention);
-        self.store.write(snapshot, record, now, ttl).await
+        let is_changed = snapshot.record.is_some_and(|stored| stored.id != record.id);
+        self.store.write(snapshot, record, now, ttl).await?;
+        if is_changed {
+            self.emit(EventKind::ScheduleChanged);
+        }
+        Ok(())
     }
 
     /// Tells observers about the last success and any missed ticks.
     fn report(&mut self, stored: Option<ScheduleRecord>, due: Due) {
-        let known = self.planner.record(None);
+        let known = self.planner.record(None, self.now());
         self.emit(EventKind::ScheduleRead {
             last_success: known.success.map(|success| success.finished_at),
             adopted_at: known.adopted_at,
@@ -371,9 +392,9 @@ impl Scheduler {
         nodes.timer(nodes.now().saturating_add(duration)).await;
     }
 
-    fn warn(&self, due: Due, message: &str, error: Option<&Error>) {
+    fn warn(&self, tick: SystemTime, message: &str, error: Option<&Error>) {
         let resource = self.name.first();
-        let tick = format_tick(due.tick);
+        let tick = format_tick(tick);
         let error = error.map(tracing::field::display);
         let log = || tracing::warn!(target: "redlocks", ?resource, tick, error, "{message}");
         let _ = catch_unwind(AssertUnwindSafe(log));
@@ -384,7 +405,7 @@ impl Scheduler {
     }
 
     fn now(&self) -> SystemTime {
-        self.lock.runtime().wall_clock()
+        stored_precision(self.lock.runtime().wall_clock())
     }
 
     fn nodes(&self) -> &Arc<Nodes> {

@@ -138,6 +138,7 @@ fn errors_name_the_problem() {
         "Berlin",
         "+02:00",
         "CEST",
+        "localtime",
         "Etc/Unknown",
         "../../etc/passwd",
     ] {
