@@ -258,6 +258,13 @@ impl<G> Schedule<G> {
             "a tick must be allowed at least one attempt"
         } else if self.limits.start_within < second {
             "a tick must be allowed at least one second to start"
+        } else if self
+            .lock
+            .settings
+            .max_hold
+            .is_some_and(|limit| limit < second)
+        {
+            "a schedule's maximum hold time must be at least one second"
         } else if self.retention < second {
             "the retention period of a schedule's record must be at least one second"
         } else {
