@@ -167,7 +167,8 @@ fn cpu_time(server: &Postgres) -> Result<Duration, Failure> {
     server.sql(sql)?.lines().map(read).sum()
 }
 
-/// Returns a connected client that waits for slow responses, since retries would inflate the counts.
+/// Returns a connected client that waits for slow responses, since retries would inflate the
+/// counts.
 async fn warm_up(builder: RedlockBuilder) -> Result<Redlock, Failure> {
     let redlock = builder.ttl(HOUR).node_timeout(TIMEOUT).build()?;
     release(&redlock, redlock.lock("warm-up").await?).await?;

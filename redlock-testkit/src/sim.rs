@@ -75,7 +75,8 @@ impl SimRuntime {
     }
 
     /// Sets the date and time that schedules see, for every process that doesn't have a
-    /// [wall clock of its own](SimClient::set_wall_clock). Timers and lock validity aren't affected.
+    /// [wall clock of its own](SimClient::set_wall_clock). Timers and lock validity aren't
+    /// affected.
     ///
     /// By default, a simulation starts at 01:00 UTC on January 1, 1970.
     pub fn set_wall_clock(&self, time: SystemTime) {

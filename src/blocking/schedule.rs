@@ -55,7 +55,8 @@ impl<G> Schedule<G> {
 
     /// Sets how late an attempt may start. By default, it may start until the next tick is due.
     ///
-    /// See the async [`Schedule::start_within`](crate::recipes::Schedule::start_within) for details.
+    /// See the async [`Schedule::start_within`](crate::recipes::Schedule::start_within) for
+    /// details.
     pub fn start_within(mut self, lateness: Duration) -> Self {
         self.inner = self.inner.start_within(lateness);
         self
@@ -63,7 +64,8 @@ impl<G> Schedule<G> {
 
     /// Sets how many attempts a tick gets across all processes. Defaults to 5.
     ///
-    /// See the async [`Schedule::max_attempts`](crate::recipes::Schedule::max_attempts) for details.
+    /// See the async [`Schedule::max_attempts`](crate::recipes::Schedule::max_attempts) for
+    /// details.
     pub fn max_attempts(mut self, attempts: u32) -> Self {
         self.inner = self.inner.max_attempts(attempts);
         self
@@ -77,7 +79,8 @@ impl<G> Schedule<G> {
         self
     }
 
-    /// Gives up the lock if an attempt runs for longer than this, so that another process can retry.
+    /// Gives up the lock if an attempt runs for longer than this, so that another process can
+    /// retry.
     ///
     /// Unlike an async job, the closure keeps running until it calls `tick.check()`.
     pub fn max_hold(mut self, max_hold: Duration) -> Self {
@@ -100,7 +103,8 @@ impl<G> Schedule<G> {
     ///
     /// Unlike an async job, a closure can't be cancelled when the lock is lost. Call
     /// [`tick.check()`](crate::LockHandle::check) before each step that requires the lock and
-    /// propagate the error, because returning `Ok` marks the tick as done even if the lock was lost.
+    /// propagate the error, because returning `Ok` marks the tick as done even if the lock was
+    /// lost.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! Verifies that a schedule finishes a tick once despite rolling deploys, using real processes and a
-//! real server for each backend.
+//! Verifies that a schedule finishes a tick once despite rolling deploys, using real processes and
+//! a real server for each backend.
 
 use std::{
     io::{BufRead, BufReader},

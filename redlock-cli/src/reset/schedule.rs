@@ -62,7 +62,8 @@ pub(super) async fn clear_success(redlock: &Redlock, name: &Resource) -> Result<
     .await
 }
 
-/// Changes the record under the job's lock. `change` returns what it has cleared, and for which tick.
+/// Changes the record under the job's lock. `change` returns what it has cleared, and for which
+/// tick.
 async fn edit(
     redlock: &Redlock,
     name: &Resource,

@@ -1,5 +1,5 @@
-//! Verifies `run --schedule`, and how `status`, `list` and `reset` treat a schedule, using real Redis
-//! servers and a fake wall clock in the CLI process.
+//! Verifies `run --schedule`, and how `status`, `list` and `reset` treat a schedule, using real
+//! Redis servers and a fake wall clock in the CLI process.
 
 use std::path::PathBuf;
 
@@ -225,8 +225,8 @@ impl Cron {
         CommandOutput::new(output.unwrap())
     }
 
-    /// Calls the daily job `seconds` after [`TICK`], and returns everything that was printed. If the
-    /// job runs, it prints its tick and exits with `code`.
+    /// Calls the daily job `seconds` after [`TICK`], and returns everything that was printed. If
+    /// the job runs, it prints its tick and exits with `code`.
     fn call(&self, seconds: i64, code: i32) -> String {
         let script = format!("echo $REDLOCK_TICK; exit {code}");
         let args = [&RUN[..], &["--", "sh", "-c", &script]].concat();

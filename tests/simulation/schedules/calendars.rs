@@ -84,8 +84,8 @@ fn daily_jobs_run_once_a_day_through_clock_changes_on_lord_howe() {
     assert_runs_once_a_day(zone, [(90, 90, 660, 630), (272, 120, 630, 660)]);
 }
 
-/// A change of the clocks: its day, the first local time that is skipped or repeated, and the offsets
-/// from UTC before and after. Times are in minutes.
+/// A change of the clocks: its day, the first local time that is skipped or repeated, and the
+/// offsets from UTC before and after. Times are in minutes.
 type ClockChange = (i64, i64, i64, i64);
 
 /// Asserts the exact ticks of jobs at 00:00, 01:30 and 02:30 on the three days around each change.

@@ -1,7 +1,7 @@
 //! Verifies that a fleet running `Redlock::schedule` finishes each tick once, in virtual time.
 //!
-//! Unless a test says otherwise, the job is hourly and takes ten minutes, the hosts' clocks are up to
-//! three seconds ahead, and the fleet is first deployed between 0:00 and 1:00.
+//! Unless a test says otherwise, the job is hourly and takes ten minutes, the hosts' clocks are up
+//! to three seconds ahead, and the fleet is first deployed between 0:00 and 1:00.
 
 mod calendars;
 mod clocks;

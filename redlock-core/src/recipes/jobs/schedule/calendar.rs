@@ -44,8 +44,8 @@ impl Calendar {
         })
     }
 
-    /// Returns a hash of the expression and the zone. It's part of the stored record, so it must not
-    /// depend on how a library normalizes the expression.
+    /// Returns a hash of the expression and the zone. It's part of the stored record, so it must
+    /// not depend on how a library normalizes the expression.
     pub(super) fn id(&self) -> u64 {
         let zone = self.zone.iana_name().unwrap_or_default();
         let text = format!("{} {}", self.expression, zone.to_ascii_uppercase());

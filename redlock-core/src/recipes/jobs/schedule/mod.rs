@@ -135,8 +135,8 @@ impl<G> Schedule<G> {
     /// tick starts at most once.
     ///
     /// Retries start 1/256, 1/64, 1/16 and then 1/4 of the tick's
-    /// [allowed lateness](Self::start_within) after the previous attempt started, counting at most a
-    /// day. For an hourly job, that is after 14 seconds, 56 seconds, 4 minutes and 15 minutes.
+    /// [allowed lateness](Self::start_within) after the previous attempt started, counting at most
+    /// a day. For an hourly job, that is after 14 seconds, 56 seconds, 4 minutes and 15 minutes.
     pub const fn max_attempts(mut self, attempts: u32) -> Self {
         self.limits.max_attempts = attempts;
         self
@@ -177,8 +177,8 @@ impl<G> Schedule<G> {
     /// The job returns `()` or a `Result<(), E>`. Its errors and panics are logged, and the tick is
     /// [retried](Self::max_attempts). The schedule also outlasts any outage.
     ///
-    /// As with [`Lock::run`], the job is cancelled the next time it yields after losing the lock, but
-    /// any tasks or threads that it started keep running. Call
+    /// As with [`Lock::run`], the job is cancelled the next time it yields after losing the lock,
+    /// but any tasks or threads that it started keep running. Call
     /// [`tick.check()?`](crate::LockHandle::check) between synchronous steps.
     ///
     /// Each attempt runs a fresh clone of the closure, so capture values that aren't `Clone` by
@@ -187,8 +187,8 @@ impl<G> Schedule<G> {
     /// # Errors
     ///
     /// Only fails at startup, if the expression or a setting is invalid, or if the record can't be
-    /// used for a reason that retrying won't fix, such as a wrong password. The error is also logged
-    /// as a warning.
+    /// used for a reason that retrying won't fix, such as a wrong password. The error is also
+    /// logged as a warning.
     ///
     /// # Cancel safety
     ///
@@ -204,8 +204,8 @@ impl<G> Schedule<G> {
 
     /// Like [`run`](Self::run), but returns `Ok` once `signal` has completed and no job is running.
     ///
-    /// The signal can be any future, and its output is ignored. It doesn't interrupt an attempt that
-    /// has been recorded, and if that succeeds during an outage, the call keeps trying to
+    /// The signal can be any future, and its output is ignored. It doesn't interrupt an attempt
+    /// that has been recorded, and if that succeeds during an outage, the call keeps trying to
     /// [mark it as done](crate::Mark::set). Call [`Redlock::flush`] before `main` returns.
     ///
     /// # Errors

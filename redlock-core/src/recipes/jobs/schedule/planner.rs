@@ -24,8 +24,8 @@ pub(super) struct Planner {
     success: Option<RunSuccess>,
     /// Every tick up to this time is known to have been attempted, or was reported as missed.
     accounted_until: Option<SystemTime>,
-    /// The attempts at the latest tick that this process failed to record, and so never started. The
-    /// record may have one of them anyway.
+    /// The attempts at the latest tick that this process failed to record, and so never started.
+    /// The record may have one of them anyway.
     unstarted: Vec<RunAttempt>,
 }
 
@@ -82,8 +82,8 @@ impl Planner {
         self.success = successes.filter(|it| is_plausible(it.tick, now)).max();
     }
 
-    /// Returns the record to write if the stored one lacks this process's adoption or a success that
-    /// it knows of, or if no attempt is going to renew it for the next tick.
+    /// Returns the record to write if the stored one lacks this process's adoption or a success
+    /// that it knows of, or if no attempt is going to renew it for the next tick.
     pub(super) fn repair(
         &self,
         stored: Option<ScheduleRecord>,
@@ -228,8 +228,8 @@ impl Planner {
         due.interval().min(self.limits.start_within)
     }
 
-    /// Returns the time between the starts of two attempts, given how many have been made. The first
-    /// five attempts span a third of the allowed lateness.
+    /// Returns the time between the starts of two attempts, given how many have been made. The
+    /// first five attempts span a third of the allowed lateness.
     fn retry_delay(&self, due: Due, made: u32) -> Duration {
         let divisor = match made {
             0 => return Duration::ZERO,
@@ -248,8 +248,8 @@ fn latest_attempt(stored: Option<ScheduleRecord>, now: SystemTime) -> Option<Run
         .filter(|attempt| is_plausible(attempt.tick, now))
 }
 
-/// Returns `false` for a time that must have been recorded by a broken clock. Honoring it would stop
-/// the schedule until then.
+/// Returns `false` for a time that must have been recorded by a broken clock. Honoring it would
+/// stop the schedule until then.
 fn is_plausible(time: SystemTime, now: SystemTime) -> bool {
     time <= now + MAX_CLOCK_SKEW
 }

@@ -9,13 +9,13 @@ use crate::types::{ConfigError, Owner};
 /// What the hosts of a schedule share. Of two records, the greater one is newer.
 ///
 /// It's stored as an owner label of comma-separated fields: `v1`, followed by the fields of this
-/// struct in order. Times are in milliseconds since the Unix epoch, the ID is in hexadecimal, and the
-/// fields of a missing attempt or success are empty.
+/// struct in order. Times are in milliseconds since the Unix epoch, the ID is in hexadecimal, and
+/// the fields of a missing attempt or success are empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ScheduleRecord {
     /// Increases with every write. It follows the writer's clock, so that a record outranks those
-    /// that its writer couldn't see, such as one on a node that was down while the others lost their
-    /// data.
+    /// that its writer couldn't see, such as one on a node that was down while the others lost
+    /// their data.
     pub(super) revision: SystemTime,
     /// A hash of the cron expression and the time zone.
     pub(super) id: u64,

@@ -197,7 +197,8 @@ impl Scheduler {
         let finished_at = self.now();
         self.planner.on_success(RunSuccess { tick, finished_at });
         mark.set().await?;
-        // If this fails, the mark still tells the other hosts, and the next step repairs the record.
+        // If this fails, the mark still tells the other hosts, and the next step repairs the
+        // record.
         let _ = self.repair(guard).await;
         Ok(())
     }

@@ -1,9 +1,9 @@
 //! Reads and replaces a schedule's record on the nodes.
 //!
 //! A node can't change a key's value, so each one has two keys for the record, and a write replaces
-//! whichever is older there. A writer that crashes halfway thus leaves every node its newest record.
-//! Both steps of the replacement are conditional, so a writer whose snapshot is out of date changes
-//! nothing.
+//! whichever is older there. A writer that crashes halfway thus leaves every node its newest
+//! record. Both steps of the replacement are conditional, so a writer whose snapshot is out of date
+//! changes nothing.
 
 use std::{
     sync::Arc,

@@ -12,9 +12,9 @@ use crate::{
 /// One scheduled time of a [`Schedule`](super::Schedule), passed to its job.
 ///
 /// A tick dereferences to the [`LockHandle`] of the job's lock, which provides
-/// [`check`](LockHandle::check) and the fencing token. It displays as its scheduled time in UTC, such
-/// as `2027-01-09T01:00:00Z`. That is the same on every host and in every attempt, so it makes a good
-/// idempotency key.
+/// [`check`](LockHandle::check) and the fencing token. It displays as its scheduled time in UTC,
+/// such as `2027-01-09T01:00:00Z`. That is the same on every host and in every attempt, so it makes
+/// a good idempotency key.
 #[derive(derive_more::Debug, derive_more::Deref)]
 #[debug("Tick({self}, {handle:?})")]
 pub struct Tick<G = Guard> {
@@ -60,8 +60,8 @@ impl<G> AsRef<Lease> for Tick<G> {
     }
 }
 
-/// The types that a [`Schedule`](super::Schedule)'s job can return: `()`, or `Result<(), E>` for any
-/// error that implements `Display`.
+/// The types that a [`Schedule`](super::Schedule)'s job can return: `()`, or `Result<(), E>` for
+/// any error that implements `Display`.
 // Other `Ok` types are excluded, because a nested `Result` from a timeout or a spawned task would
 // count as a success.
 #[diagnostic::on_unimplemented(
