@@ -19,17 +19,18 @@ pub(super) fn measure(settings: &Settings) -> Result<Table, Failure> {
         "A schedule's tick",
         &["Backend", "Median start delay (ms)", "Round trips"],
     );
-    for (title, backend) in [
-        ("Redis", Backend::redis(1)?),
-        ("PostgreSQL", Backend::postgres("")?),
-        ("MySQL", Backend::mysql()?),
+    // Heartbeats follow the clock rather than the ticks, so leave them out of the count.
+    for (title, backend, query) in [
+        ("Redis", Backend::redis(1)?, "?restart_policy=trust"),
+        ("PostgreSQL", Backend::postgres("")?, ""),
+        ("MySQL", Backend::mysql()?, ""),
     ] {
         let runtime = runtime(settings.threads)?;
         let url = backend.urls().concat();
         let delay = async |delay: Duration| delay.as_secs_f64() * 1000.0;
         let delays = runtime.block_on(sample(&url, "timed", settings, delay))?;
         // The relay adds a hop, so it would distort the delay.
-        let relay = Relay::start(&url, backend.port())?;
+        let relay = Relay::start(&(url + query), backend.port())?;
         let count = async |_| relay.take_counts().await.round_trips as f64;
         let round_trips = runtime.block_on(sample(&relay.url, "counted", settings, count))?;
         table.row([title.to_owned(), number(delays), round_trips.to_string()]);

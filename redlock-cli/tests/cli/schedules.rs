@@ -193,6 +193,16 @@ fn reset_last_run_reruns_successful_tick() {
 }
 
 #[test]
+fn call_that_is_too_late_does_not_wait_for_lock() {
+    let cron = Cron::start();
+    cron.call(0, 0);
+    cron.cli.lock("billing", "10m");
+    let args = [&RUN[..], &["--start-within=10m", "--wait=1s", "--", "true"]];
+    let output = cron.at(TICK + 25 * HOUR, &args.concat());
+    assert_eq!(output.code, Some(0), "{output:?}");
+}
+
+#[test]
 fn only_schedule_that_replaces_another_prints_notice() {
     let cron = Cron::start();
     let call = |schedule| {

@@ -12,7 +12,7 @@ use futures::channel::oneshot;
 use redlock_core::{
     Event, EventKind, Moment, Observer, Redlock, RedlockBuilder, Runtime, Schedule, Tick,
 };
-use redlock_testkit::{MemoryNode, SimClient, SimCluster, SimRandom, SimRuntime};
+use redlock_testkit::{MemoryNode, SimClient, SimCluster, SimLink, SimRandom, SimRuntime};
 
 use crate::harness::{scripted, seed_count};
 
@@ -52,6 +52,7 @@ pub(super) struct Release {
 pub(super) struct Host {
     id: usize,
     pub(super) process: SimClient,
+    pub(super) links: Vec<SimLink>,
     /// Dropping this is the shutdown signal.
     stop: Option<oneshot::Sender<()>>,
 }
@@ -165,8 +166,9 @@ impl Fleet {
     pub(super) fn add_host(&mut self) -> (Redlock, Work, oneshot::Receiver<()>) {
         let process = self.sim.client();
         process.set_wall_clock(self.sim.wall_clock() + secs(self.random(4)));
+        let links = self.cluster.links();
         let builder = Redlock::builder()
-            .nodes(self.cluster.links())
+            .nodes(links.clone())
             .runtime(process.to_runtime())
             .random(SimRandom::new(self.sim.random().next_u64()))
             .observer(self.history.clone());
@@ -183,6 +185,7 @@ impl Fleet {
         self.hosts.push(Host {
             id: self.next_id,
             process,
+            links,
             stop: Some(stop),
         });
         (redlock, work, signal)

@@ -6,9 +6,9 @@ use std::sync::{
 };
 
 use redlock_core::{Lease, Redlock, Resource};
-use redlock_testkit::{Key, MemoryNode, Network};
+use redlock_testkit::{Key, MemoryNode, Network, SimLink};
 
-use super::fleet::{END, Fleet, HOUR, on_each_topology, secs};
+use super::fleet::{END, Fault, Fleet, HOUR, on_each_topology, secs};
 
 #[test]
 fn tick_that_is_due_during_outage_runs_afterward() {
@@ -154,6 +154,42 @@ fn attempt_that_is_stored_just_before_outage_still_starts() {
     });
 }
 
+#[test]
+fn failed_write_does_not_excuse_equal_attempt_of_another_host() {
+    on_each_topology(|fleet| {
+        fleet.release.configure = |schedule| schedule.max_attempts(1);
+        fleet.start(2);
+        // Both hosts start the tick at 2:00 by their own clocks.
+        fleet.set_skew(0, 0);
+        fleet.set_skew(1, -90);
+        fleet.go_to(2 * HOUR - 1);
+        fleet.history().fault = Some(Fault::Fail);
+        for node in fleet.cluster.nodes() {
+            let links = fleet.hosts[0].links.clone();
+            on_deleted_record(fleet, node, move |_| {
+                links.iter().for_each(SimLink::partition)
+            });
+        }
+        fleet.go_to(2 * HOUR + 150);
+        fleet.hosts[0].links.iter().for_each(SimLink::heal);
+        fleet.wait(100);
+        assert_eq!(fleet.starts(2 * HOUR).len(), 1);
+    });
+}
+
+#[test]
+fn later_adoption_in_record_does_not_override_earlier_start() {
+    on_each_topology(|fleet| {
+        fleet.start(1);
+        fleet.hosts[0].links.iter().for_each(SimLink::partition);
+        fleet.go_to(HOUR + 300);
+        fleet.start(1);
+        fleet.wait(10);
+        fleet.hosts[0].links.iter().for_each(SimLink::heal);
+        fleet.assert_every_tick_finishes();
+    });
+}
+
 /// Stalls each node for 90 seconds once it has deleted the older of its two record keys.
 fn stall_next_write(fleet: &Fleet) {
     for node in fleet.cluster.nodes() {
@@ -171,7 +207,7 @@ fn on_deleted_record(
     node: &MemoryNode,
     action: impl Fn(MemoryNode) + Send + 'static,
 ) {
-    assert_eq!(records(node).len(), 2);
+    assert_eq!(records(node).len(), 2, "the previous record is gone");
     let node = node.clone();
     let mut is_armed = true;
     fleet.sim.after_each_step(move || {
@@ -209,7 +245,7 @@ fn crash_in_middle_of_write_keeps_newest_record() {
         }
         fleet.wait(200);
         assert!(has_crashed.load(Ordering::Relaxed));
-        fleet.history().fault = Some(super::fleet::Fault::Fail);
+        fleet.history().fault = Some(Fault::Fail);
         fleet.start(1);
         fleet.go_to(3 * HOUR - 100);
         assert_eq!(fleet.starts(2 * HOUR).len(), 2, "the count was lost");

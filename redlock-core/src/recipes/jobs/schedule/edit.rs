@@ -44,7 +44,7 @@ impl RecordEdit<'_> {
     /// # Errors
     ///
     /// Fails if the lock was lost, or without a quorum.
-    pub async fn commit(self) -> Result<(), Error> {
+    pub async fn commit(mut self) -> Result<(), Error> {
         self.guard.check()?;
         let now = self.redlock.client.nodes.runtime.wall_clock();
         let ttl = self.snapshot.remaining.unwrap_or(DEFAULT_RETENTION);

@@ -24,9 +24,6 @@ pub(super) struct Planner {
     success: Option<RunSuccess>,
     /// Every tick up to this time is known to have been attempted, or was reported as missed.
     accounted_until: Option<SystemTime>,
-    /// The attempts at the latest tick that this process failed to record, and so never started.
-    /// The record may have one of them anyway.
-    unstarted: Vec<RunAttempt>,
 }
 
 /// The limits on a tick's attempts.
@@ -65,14 +62,18 @@ impl Planner {
             recorded_adoption: None,
             success: None,
             accounted_until: None,
-            unstarted: Vec::new(),
         }
     }
 
     /// Learns from the stored record. The other methods expect it to have been observed.
-    pub(super) fn observe(&mut self, stored: Option<ScheduleRecord>, now: SystemTime) {
-        // The clock may have been set back.
-        self.started_at = self.started_at.min(now);
+    pub(super) fn observe(
+        &mut self,
+        stored: Option<ScheduleRecord>,
+        now: SystemTime,
+        uptime: Duration,
+    ) {
+        // The wall clock may have been corrected.
+        self.started_at = now - uptime;
         self.accounted_until = self.accounted_until.min(Some(now));
         let own = stored.filter(|record| record.id == self.id);
         let adoptions = [self.recorded_adoption, own.map(|record| record.adopted_at)];
@@ -90,10 +91,10 @@ impl Planner {
         due: Due,
         now: SystemTime,
     ) -> Option<ScheduleRecord> {
-        let mut record = stored.unwrap_or(self.record(None, now));
+        let mut record = stored.unwrap_or(self.record(None));
         if !self.is_adopted() {
             record.id = self.id;
-            record.adopted_at = self.adopted_at(now);
+            record.adopted_at = self.adopted_at();
         }
         let tick = |success: Option<RunSuccess>| success.map(|success| success.tick);
         if tick(self.success) > tick(record.success) {
@@ -119,7 +120,7 @@ impl Planner {
             Err(Skip::Done)
         } else if attempted.max(succeeded) > tick {
             Err(Skip::Superseded)
-        } else if due.tick <= self.adopted_at(now) && attempted != tick {
+        } else if due.tick <= self.adopted_at() && attempted != tick {
             Err(Skip::BeforeAdoption)
         } else if !(due.tick..self.deadline(due)).contains(&now) {
             Err(Skip::TooLate)
@@ -137,13 +138,11 @@ impl Planner {
     ) -> Result<RunAttempt, Skip> {
         self.check_tick(stored, due, now)?;
         let previous = latest_attempt(stored, now).filter(|attempt| attempt.tick == due.tick);
-        let is_unstarted = previous.is_some_and(|attempt| self.unstarted.contains(&attempt));
-        let made = previous.map_or(0, |attempt| attempt.number) - u32::from(is_unstarted);
+        let made = previous.map_or(0, |attempt| attempt.number);
         if made >= self.limits.max_attempts {
             return Err(Skip::Exhausted);
         }
         if let Some(previous) = previous
-            && !is_unstarted
             && is_plausible(previous.started_at, now)
         {
             let retry_at = previous.started_at + self.retry_delay(due, made);
@@ -159,11 +158,11 @@ impl Planner {
     }
 
     /// Returns this process's own record, with the given attempt.
-    pub(super) fn record(&self, attempt: Option<RunAttempt>, now: SystemTime) -> ScheduleRecord {
+    pub(super) fn record(&self, attempt: Option<RunAttempt>) -> ScheduleRecord {
         ScheduleRecord {
             revision: SystemTime::UNIX_EPOCH,
             id: self.id,
-            adopted_at: self.adopted_at(now),
+            adopted_at: self.adopted_at(),
             attempt,
             success: self.success,
         }
@@ -182,7 +181,7 @@ impl Planner {
         let known = [self.accounted_until, attempted, succeeded];
         // Backdating an adoption doesn't make the ticks before it missed.
         let since = match self.recorded_adoption {
-            Some(_) => self.adopted_at(now),
+            Some(_) => self.adopted_at(),
             None => self.started_at,
         };
         let after = known.into_iter().flatten().fold(since, Ord::max);
@@ -194,7 +193,7 @@ impl Planner {
 
     /// Returns the tick that `due` replaces in the record, if it was attempted but never succeeded.
     pub(super) fn abandoned(&self, stored: Option<ScheduleRecord>, due: Due) -> Option<SystemTime> {
-        let tick = stored?.attempt?.tick;
+        let tick = stored?.attempt.filter(|attempt| attempt.number > 0)?.tick;
         let succeeded = self.success.map(|success| success.tick);
         (succeeded < Some(tick) && tick < due.tick).then_some(tick)
     }
@@ -212,16 +211,9 @@ impl Planner {
         self.success = Some(success);
     }
 
-    pub(super) fn on_unrecorded(&mut self, attempt: RunAttempt) {
-        self.unstarted.retain(|other| other.tick == attempt.tick);
-        self.unstarted.push(attempt);
-    }
-
-    fn adopted_at(&self, now: SystemTime) -> SystemTime {
-        let recorded = self
-            .recorded_adoption
-            .filter(|time| is_plausible(*time, now));
-        recorded.unwrap_or(self.started_at - self.backdate)
+    fn adopted_at(&self) -> SystemTime {
+        let own = self.started_at - self.backdate;
+        self.recorded_adoption.map_or(own, |time| time.min(own))
     }
 
     fn allowed_lateness(&self, due: Due) -> Duration {

@@ -108,11 +108,6 @@ impl ScheduleRecord {
     }
 }
 
-/// Truncates a time to milliseconds, so that it compares equal after it has been stored.
-pub(super) fn stored_precision(time: SystemTime) -> SystemTime {
-    UNIX_EPOCH + Duration::from_millis(millis(time).try_into().unwrap_or_default())
-}
-
 fn millis(time: SystemTime) -> u128 {
     let elapsed = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     elapsed.as_millis()

@@ -14,7 +14,7 @@ use super::{
     Schedule,
     calendar::{Calendar, Due, format_tick},
     planner::{Planner, Skip},
-    record::{RunAttempt, RunSuccess, ScheduleRecord, stored_precision},
+    record::{RunAttempt, RunSuccess, ScheduleRecord},
     store::{Snapshot, Store},
     tick::Tick,
 };
@@ -29,7 +29,7 @@ use crate::{
         leader::log_error,
     },
     rules::Renewal,
-    types::{ConfigError, ResourceSet},
+    types::{ConfigError, Moment, ResourceSet},
 };
 
 /// One process's part in a schedule.
@@ -41,6 +41,7 @@ pub struct Scheduler {
     retention: Duration,
     store: Store,
     planner: Planner,
+    started: Moment,
 }
 
 /// An attempt that has been recorded, and that its host must pass to [`Scheduler::finish`].
@@ -85,11 +86,12 @@ impl Scheduler {
         let name = lock.resources()?;
         let calendar = Calendar::new(&schedule.expression, &schedule.time_zone)?;
         schedule.check_limits()?;
-        let now = stored_precision(nodes.runtime.wall_clock());
+        let now = nodes.runtime.wall_clock();
         let due = calendar.due(now)?;
         let scheduler = Self {
             store: Store::new(nodes, lock.key_prefix(), name.first())?,
             planner: Planner::new(calendar.id(), schedule.limits, now, backdate),
+            started: nodes.now(),
             retention: schedule.retention,
             calendar,
             name,
@@ -237,7 +239,7 @@ impl Scheduler {
         };
         let snapshot = self.store.read().await?;
         let now = self.now();
-        self.planner.observe(snapshot.record, now);
+        self.observe(snapshot.record);
         match self.planner.next_attempt(snapshot.record, due, now) {
             Ok(attempt) => Ok(Claim {
                 guard,
@@ -261,9 +263,8 @@ impl Scheduler {
             attempt,
         } = claim;
         let abandoned = self.planner.abandoned(snapshot.record, due);
-        let record = self.planner.record(Some(attempt), attempt.started_at);
-        let written = self.write(&guard, snapshot, record).await;
-        written.inspect_err(|_| self.planner.on_unrecorded(attempt))?;
+        let record = self.planner.record(Some(attempt));
+        self.write(&guard, snapshot, record).await?;
         // If its host was killed, nothing else has logged that.
         if let Some(tick) = abandoned {
             self.warn(
@@ -282,13 +283,21 @@ impl Scheduler {
     /// Reads the record, reports on it, and adds anything that it lacks.
     async fn sync(&mut self, lock: &Lock, due: Due) -> Result<Option<ScheduleRecord>, NoRun> {
         let stored = self.store.peek().await?;
-        self.planner.observe(stored, self.now());
+        self.observe(stored);
         self.report(stored, due);
         if self.planner.repair(stored, due, self.now()).is_none() {
             return Ok(stored);
         }
-        let acquired = unless(self.wait_until(due, due.next), lock.acquire()).await;
-        let guard = acquired.ok_or(Skip::Busy)??;
+        // Only an adoption is worth waiting for. Anything else can be added at the next tick.
+        let guard = if self.planner.is_adopted() {
+            lock.try_acquire().await?
+        } else {
+            let acquired = unless(self.wait_until(due, due.next), lock.acquire()).await;
+            Some(acquired.ok_or(Skip::Busy)??)
+        };
+        let Some(guard) = guard else {
+            return Ok(stored);
+        };
         let stored = self.repair(&guard).await?;
         guard.release().await;
         Ok(stored)
@@ -299,17 +308,17 @@ impl Scheduler {
         let snapshot = self.store.read().await?;
         let now = self.now();
         let due = self.calendar.due(now)?;
-        self.planner.observe(snapshot.record, now);
+        self.observe(snapshot.record);
         let Some(record) = self.planner.repair(snapshot.record, due, now) else {
             return Ok(snapshot.record);
         };
         self.write(guard, snapshot, record).await?;
-        self.planner.observe(Some(record), self.now());
+        self.observe(Some(record));
         Ok(Some(record))
     }
 
     async fn write(
-        &self,
+        &mut self,
         guard: &Guard,
         snapshot: Snapshot,
         record: ScheduleRecord,
@@ -328,9 +337,14 @@ impl Scheduler {
         Ok(())
     }
 
+    fn observe(&mut self, stored: Option<ScheduleRecord>) {
+        let uptime = self.nodes().now().duration_since(self.started);
+        self.planner.observe(stored, self.now(), uptime);
+    }
+
     /// Tells observers about the last success and any missed ticks.
     fn report(&mut self, stored: Option<ScheduleRecord>, due: Due) {
-        let known = self.planner.record(None, self.now());
+        let known = self.planner.record(None);
         self.emit(EventKind::ScheduleRead {
             last_success: known.success.map(|success| success.finished_at),
             adopted_at: known.adopted_at,
@@ -406,7 +420,7 @@ impl Scheduler {
     }
 
     fn now(&self) -> SystemTime {
-        stored_precision(self.lock.runtime().wall_clock())
+        self.lock.runtime().wall_clock()
     }
 
     fn nodes(&self) -> &Arc<Nodes> {

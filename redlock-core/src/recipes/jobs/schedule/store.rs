@@ -27,6 +27,9 @@ pub(super) struct Store {
     #[debug(skip)]
     nodes: Arc<Nodes>,
     keys: ResourceSet,
+    /// The writes that have failed since the last successful one. Reads ignore them, since they can
+    /// overtake the requests that take those writes back.
+    failed: Vec<Token>,
 }
 
 /// The result of reading the record from a majority.
@@ -58,6 +61,7 @@ impl Store {
         Ok(Self {
             nodes: Arc::clone(nodes),
             keys: ResourceSet::try_new(keys)?,
+            failed: Vec::new(),
         })
     }
 
@@ -75,7 +79,7 @@ impl Store {
     ///
     /// A write that fails is taken back, so that an attempt that never started doesn't count.
     pub(super) async fn write(
-        &self,
+        &mut self,
         snapshot: Snapshot,
         record: ScheduleRecord,
         now: SystemTime,
@@ -102,10 +106,12 @@ impl Store {
             if responses.granted().len() >= nodes.quorum.majority() {
                 // Let the slower nodes finish in the background.
                 nodes.background.spawn(writes.for_each(|_| ready(())));
+                self.failed.clear();
                 return Ok(());
             }
             sent.push((calls, responded));
         }
+        self.failed.push(token);
         let deadline = nodes.now().saturating_add(ROLLBACK_TIMEOUT);
         for (mut calls, responded) in sent {
             let written = responded.intersection(responses.may_have_key());
@@ -133,6 +139,7 @@ impl Store {
                     continue;
                 };
                 let record = Some(decode(resource, &token)?);
+                let record = record.filter(|_| !self.failed.contains(&token));
                 if record > snapshot.record {
                     snapshot.record = record;
                     snapshot.remaining = remaining;
