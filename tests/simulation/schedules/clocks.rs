@@ -68,6 +68,18 @@ fn host_that_boots_with_old_clock_keeps_recorded_adoption() {
 }
 
 #[test]
+fn clock_that_briefly_goes_back_runs_nothing_from_before_adoption() {
+    on_each_topology(|fleet| {
+        fleet.start(1);
+        fleet.wait(1200);
+        fleet.set_skew(0, -30 * 24 * 3600);
+        fleet.wait(20);
+        fleet.set_skew(0, 0);
+        fleet.assert_every_tick_finishes();
+    });
+}
+
+#[test]
 fn adoption_by_clock_that_is_a_day_ahead_does_not_stop_schedule() {
     on_each_topology(|fleet| {
         fleet.start(1);

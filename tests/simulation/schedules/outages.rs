@@ -107,46 +107,12 @@ fn stalled_write_does_not_use_up_single_attempt() {
 }
 
 #[test]
-fn failed_write_is_taken_back_for_other_hosts() {
-    on_each_topology(|fleet| {
-        fleet.release.configure = |schedule| schedule.max_attempts(1);
-        fleet.start(1);
-        fleet.go_to(2 * HOUR - 100);
-        stall_next_write(fleet);
-        fleet.go_to(2 * HOUR + 30);
-        fleet.signal(0);
-        fleet.wait(200);
-        fleet.start(1);
-        fleet.assert_every_tick_finishes();
-    });
-}
-
-#[test]
 fn attempt_that_is_stored_just_before_outage_still_starts() {
     on_each_topology(|fleet| {
         fleet.release.configure = |schedule| schedule.max_attempts(1);
         fleet.start(1);
         fleet.go_to(2 * HOUR - 100);
-        for node in fleet.cluster.nodes() {
-            let old = records(node);
-            let is_new = move |key: &Key| old.iter().all(|old| old.token != key.token);
-            let node = node.clone();
-            let cluster = fleet.cluster.clone();
-            let mut is_armed = true;
-            // The node has stored the attempt, but no host hears of it for 90 seconds.
-            fleet.sim.after_each_step(move || {
-                if is_armed && records(&node).len() == 1 {
-                    cluster.network(Network {
-                        drop_reply: 1.0,
-                        ..Network::default()
-                    });
-                }
-                if is_armed && records(&node).iter().any(&is_new) {
-                    is_armed = false;
-                    node.crash();
-                }
-            });
-        }
+        crash_after_next_write(fleet);
         fleet.go_to(2 * HOUR + 90);
         assert!(fleet.starts(2 * HOUR).is_empty());
         fleet.cluster.heal();
@@ -188,6 +154,57 @@ fn later_adoption_in_record_does_not_override_earlier_start() {
         fleet.hosts[0].links.iter().for_each(SimLink::heal);
         fleet.assert_every_tick_finishes();
     });
+}
+
+#[test]
+fn two_interrupted_writes_do_not_reset_attempts() {
+    on_each_topology(|fleet| {
+        fleet.release.configure = |schedule| schedule.max_attempts(3);
+        fleet.history().fault = Some(Fault::Fail);
+        fleet.start(1);
+        // The first host never hears that its second attempt was stored.
+        fleet.go_to(HOUR + 5);
+        crash_after_next_write(fleet);
+        fleet.go_to(HOUR + 30);
+        fleet.hosts[0].links.iter().for_each(SimLink::partition);
+        fleet.cluster.heal();
+        // The second host deletes the record of the first attempt, and is then cut off.
+        fleet.start(1);
+        for node in fleet.cluster.nodes() {
+            let links = fleet.hosts[1].links.clone();
+            on_deleted_record(fleet, node, move |_| {
+                links.iter().for_each(SimLink::partition)
+            });
+        }
+        fleet.go_to(HOUR + 200);
+        fleet.hosts[0].links.iter().for_each(SimLink::heal);
+        fleet.go_to(2 * HOUR - 10);
+        let starts = fleet.starts(HOUR);
+        assert!((2..=3).contains(&starts.len()), "{starts:?}");
+    });
+}
+
+/// Crashes each node once it has stored the next record, without confirming that.
+fn crash_after_next_write(fleet: &Fleet) {
+    for node in fleet.cluster.nodes() {
+        let old = records(node);
+        let is_new = move |key: &Key| old.iter().all(|old| old.token != key.token);
+        let node = node.clone();
+        let cluster = fleet.cluster.clone();
+        let mut is_armed = true;
+        fleet.sim.after_each_step(move || {
+            if is_armed && records(&node).len() == 1 {
+                cluster.network(Network {
+                    drop_reply: 1.0,
+                    ..Network::default()
+                });
+            }
+            if is_armed && records(&node).iter().any(&is_new) {
+                is_armed = false;
+                node.crash();
+            }
+        });
+    }
 }
 
 /// Stalls each node for 90 seconds once it has deleted the older of its two record keys.

@@ -14,6 +14,8 @@ pub(super) struct Planner {
     limits: Limits,
     /// When this process started the schedule.
     started_at: SystemTime,
+    /// The uptime at which the clock was last set back to before that start.
+    uptime_at_start: Duration,
     /// How long before that it adopts the schedule, if the record doesn't have it yet.
     backdate: Duration,
     /// The earliest adoption that the record has shown for this ID. Keeping it here lets running
@@ -58,6 +60,7 @@ impl Planner {
             id,
             limits,
             started_at: now,
+            uptime_at_start: Duration::ZERO,
             backdate,
             recorded_adoption: None,
             success: None,
@@ -72,8 +75,12 @@ impl Planner {
         now: SystemTime,
         uptime: Duration,
     ) {
-        // The wall clock may have been corrected.
-        self.started_at = now - uptime;
+        // The wall clock may have been corrected. If it's now before the start, it may just as well
+        // be broken, so start afresh.
+        if now < self.started_at {
+            self.uptime_at_start = uptime;
+        }
+        self.started_at = now - uptime.saturating_sub(self.uptime_at_start);
         self.accounted_until = self.accounted_until.min(Some(now));
         let own = stored.filter(|record| record.id == self.id);
         let adoptions = [self.recorded_adoption, own.map(|record| record.adopted_at)];

@@ -285,11 +285,11 @@ impl Scheduler {
         let stored = self.store.peek().await?;
         self.observe(stored);
         self.report(stored, due);
-        if self.planner.repair(stored, due, self.now()).is_none() {
+        let Some(repaired) = self.planner.repair(stored, due, self.now()) else {
             return Ok(stored);
-        }
-        // Only an adoption is worth waiting for. Anything else can be added at the next tick.
-        let guard = if self.planner.is_adopted() {
+        };
+        // A mere renewal isn't worth waiting for, since the tick can no longer start.
+        let guard = if stored == Some(repaired) {
             lock.try_acquire().await?
         } else {
             let acquired = unless(self.wait_until(due, due.next), lock.acquire()).await;

@@ -14,7 +14,7 @@ use futures::{StreamExt, future::ready, stream::FuturesUnordered};
 
 use super::record::ScheduleRecord;
 use crate::{
-    fanout::{CallResult, Fanout, LockId, Nodes, SLOW_NODE_TIMEOUT, read_responsive},
+    fanout::{CallResult, LockId, Nodes, SLOW_NODE_TIMEOUT, read_responsive},
     node::Operation,
     outcome::{Action, Error, Report},
     rules::{NodeSet, Responses},
@@ -27,17 +27,20 @@ pub(super) struct Store {
     #[debug(skip)]
     nodes: Arc<Nodes>,
     keys: ResourceSet,
-    /// The writes that have failed since the last successful one. Reads ignore them, since they can
-    /// overtake the requests that take those writes back.
-    failed: Vec<Token>,
+    /// The writes that have failed since the last successful one, each with the record that it was
+    /// meant to replace. Only this process knows that their attempts never started.
+    failed: Vec<(Token, Option<ScheduleRecord>)>,
 }
 
 /// The result of reading the record from a majority.
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
-    /// The newest record on any node that responded.
+    /// The newest record on any node that responded, as if this process's failed writes hadn't
+    /// happened.
     pub(super) record: Option<ScheduleRecord>,
-    /// How much longer that node keeps it.
+    /// The newest record including those writes, which the next write has to outrank.
+    newest: Option<ScheduleRecord>,
+    /// How much longer its node keeps that one.
     pub(super) remaining: Option<Duration>,
     older_keys: Vec<OlderKey>,
 }
@@ -77,7 +80,8 @@ impl Store {
 
     /// Replaces the record in `snapshot` on a majority. The caller must hold the job's lock.
     ///
-    /// A write that fails is taken back, so that an attempt that never started doesn't count.
+    /// A write that fails isn't taken back, since another writer may already have deleted the
+    /// record before it. Other processes may therefore count an attempt that never started.
     pub(super) async fn write(
         &mut self,
         snapshot: Snapshot,
@@ -86,7 +90,7 @@ impl Store {
         ttl: Duration,
     ) -> Result<(), Error> {
         let nodes = &self.nodes;
-        let label = record.replacing(snapshot.record, now).to_label()?;
+        let label = record.replacing(snapshot.newest, now).to_label()?;
         let token = nodes.random_token(Some(&label))?;
         let ttl = Ttl::try_new(ttl)?;
         nodes.connect_to_acquire().await;
@@ -95,11 +99,8 @@ impl Store {
             snapshot.older_keys.into_iter().map(replace).collect();
         let mut responses = Responses::new(nodes.quorum);
         let mut errors = Vec::new();
-        let mut sent = Vec::new();
-        while let Some((calls, call)) = writes.next().await {
-            let mut responded = NodeSet::EMPTY;
+        while let Some(call) = writes.next().await {
             if let Some(call) = call {
-                responded.insert(call.node);
                 responses.record(call.node, call.response());
                 errors.extend(call.result.err().map(|error| (call.node, error)));
             }
@@ -109,16 +110,8 @@ impl Store {
                 self.failed.clear();
                 return Ok(());
             }
-            sent.push((calls, responded));
         }
-        self.failed.push(token);
-        let deadline = nodes.now().saturating_add(ROLLBACK_TIMEOUT);
-        for (mut calls, responded) in sent {
-            let written = responded.intersection(responses.may_have_key());
-            calls.release(written, RELEASE, deadline);
-            let rollback = calls.drain(deadline, |_, _| Some(RELEASE));
-            nodes.background.spawn(rollback);
-        }
+        self.failed.push((token, snapshot.record));
         responses.time_out();
         let report = Report::new(&nodes.labels, Action::Acquire, &self.keys, responses)
             .with_errors(errors, nodes.node_timeout(ttl));
@@ -139,11 +132,13 @@ impl Store {
                     continue;
                 };
                 let record = Some(decode(resource, &token)?);
-                let record = record.filter(|_| !self.failed.contains(&token));
-                if record > snapshot.record {
-                    snapshot.record = record;
+                if record > snapshot.newest {
+                    snapshot.newest = record;
                     snapshot.remaining = remaining;
                 }
+                let failed = self.failed.iter().find(|(failed, _)| *failed == token);
+                let effective = failed.map_or(record, |(_, previous)| *previous);
+                snapshot.record = snapshot.record.max(effective);
                 keys.push((record, resource, Some(token)));
             }
             let older = keys.into_iter().min().map(|(_, resource, token)| OlderKey {
@@ -158,14 +153,8 @@ impl Store {
 }
 
 impl OlderKey {
-    /// Deletes the key and sets it to `token`. Returns the second request and its result, which is
-    /// `None` if it's still in flight after the node timeout.
-    async fn replace(
-        self,
-        nodes: Arc<Nodes>,
-        token: Token,
-        ttl: Ttl,
-    ) -> (Fanout, Option<CallResult>) {
+    /// Deletes the key and sets it to `token`. Returns `None` if the node doesn't respond in time.
+    async fn replace(self, nodes: Arc<Nodes>, token: Token, ttl: Ttl) -> Option<CallResult> {
         let send = |token, operation| {
             let resources = ResourceSet::from(&self.resource);
             let target = [self.node].into_iter().collect();
@@ -174,11 +163,10 @@ impl OlderKey {
         };
         if let Some(old) = self.token.clone() {
             // If this fails, the node refuses the next request.
-            send(old, RELEASE).next().await;
+            send(old, Operation::Release { notify: false }).next().await;
         }
-        let mut calls = send(token, Operation::Acquire { ttl, fence: None });
-        let call = calls.next().await;
-        (calls, call)
+        let acquire = Operation::Acquire { ttl, fence: None };
+        send(token, acquire).next().await
     }
 }
 
@@ -191,8 +179,3 @@ fn decode(key: &Resource, token: &Token) -> Result<ScheduleRecord, ConfigError> 
         ))
     })
 }
-
-const RELEASE: Operation = Operation::Release { notify: false };
-
-/// How long to keep trying to take back a failed write. If it stays, it costs its tick one attempt.
-const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(600);
