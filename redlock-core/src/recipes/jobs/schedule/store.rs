@@ -6,6 +6,7 @@
 //! changes nothing.
 
 use std::{
+    collections::VecDeque,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -27,10 +28,13 @@ pub(super) struct Store {
     #[debug(skip)]
     nodes: Arc<Nodes>,
     keys: ResourceSet,
-    /// The writes that have failed since the last successful one, each with the record that it was
-    /// meant to replace. Only this process knows that their attempts never started.
-    failed: Vec<(Token, Option<ScheduleRecord>)>,
+    failed: FailedWrites,
 }
+
+/// The writes that have failed since the last successful one, each with the record that it was
+/// meant to replace. Only this process knows that their attempts never started.
+#[derive(Debug, Default)]
+struct FailedWrites(VecDeque<(Token, Option<ScheduleRecord>)>);
 
 /// The result of reading the record from a majority.
 #[derive(Debug, Default)]
@@ -64,7 +68,7 @@ impl Store {
         Ok(Self {
             nodes: Arc::clone(nodes),
             keys: ResourceSet::try_new(keys)?,
-            failed: Vec::new(),
+            failed: FailedWrites::default(),
         })
     }
 
@@ -107,11 +111,11 @@ impl Store {
             if responses.granted().len() >= nodes.quorum.majority() {
                 // Let the slower nodes finish in the background.
                 nodes.background.spawn(writes.for_each(|_| ready(())));
-                self.failed.clear();
+                self.failed = FailedWrites::default();
                 return Ok(());
             }
         }
-        self.failed.push((token, snapshot.record));
+        self.failed.push(token, snapshot.record);
         responses.time_out();
         let report = Report::new(&nodes.labels, Action::Acquire, &self.keys, responses)
             .with_errors(errors, nodes.node_timeout(ttl));
@@ -136,9 +140,7 @@ impl Store {
                     snapshot.newest = record;
                     snapshot.remaining = remaining;
                 }
-                let failed = self.failed.iter().find(|(failed, _)| *failed == token);
-                let effective = failed.map_or(record, |(_, previous)| *previous);
-                snapshot.record = snapshot.record.max(effective);
+                snapshot.record = snapshot.record.max(self.failed.undo(&token, record));
                 keys.push((record, resource, Some(token)));
             }
             let older = keys.into_iter().min().map(|(_, resource, token)| OlderKey {
@@ -149,6 +151,23 @@ impl Store {
             snapshot.older_keys.extend(older);
         }
         Ok(snapshot)
+    }
+}
+
+impl FailedWrites {
+    /// Bounds the memory used while writes keep failing. If a forgotten write has reached a node,
+    /// its attempt counts, as it does for every other process.
+    const CAPACITY: usize = 1000;
+
+    fn push(&mut self, token: Token, previous: Option<ScheduleRecord>) {
+        self.0.push_front((token, previous));
+        self.0.truncate(Self::CAPACITY);
+    }
+
+    /// Returns the previous record if `token` belongs to a failed write, and `record` otherwise.
+    fn undo(&self, token: &Token, record: Option<ScheduleRecord>) -> Option<ScheduleRecord> {
+        let failed = self.0.iter().find(|(failed, _)| failed == token);
+        failed.map_or(record, |(_, previous)| *previous)
     }
 }
 
@@ -178,4 +197,23 @@ fn decode(key: &Resource, token: &Token) -> Result<ScheduleRecord, ConfigError> 
              key if no newer version uses it"
         ))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_latest_failed_writes_are_remembered() {
+        let record = ScheduleRecord::from_label("v1,1,00000000000000ab,2,3000,1,3005,,");
+        assert!(record.is_some());
+        let token = |index: usize| Token::try_from_bytes(format!("token-{index}")).unwrap();
+        let mut failed = FailedWrites::default();
+        for index in 0..=FailedWrites::CAPACITY {
+            failed.push(token(index), None);
+        }
+        assert_eq!(failed.undo(&token(0), record), record);
+        assert_eq!(failed.undo(&token(1), record), None);
+        assert_eq!(failed.undo(&token(FailedWrites::CAPACITY), record), None);
+    }
 }
