@@ -179,10 +179,14 @@ async fn uptime_is_not_queried_per_lock(adapter: Adapter) {
     let node = adapter.node(&server);
     let (redlock, _) = redlock(&node, ttl(60_000));
     lock(&redlock).await;
+    let started = Instant::now();
     let before = server.calls("info").unwrap();
-    for _ in 0..10 {
+    for _ in 0..200 {
         lock(&redlock).await;
     }
     // Reading the statistics adds one `INFO` call itself.
-    assert_eq!(server.calls("info").unwrap(), before + 1);
+    let calls = server.calls("info").unwrap() - before - 1;
+    // Heartbeats use `INFO` too, but their number depends on the time and not on the locks.
+    let heartbeats = 2 + started.elapsed().as_millis() / 100;
+    assert!(u128::from(calls) <= heartbeats, "{calls} `INFO` calls");
 }
