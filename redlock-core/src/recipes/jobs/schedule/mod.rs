@@ -2,6 +2,7 @@
 //! which ticks are still owed and how often they have been attempted.
 
 mod calendar;
+mod context;
 mod edit;
 mod planner;
 mod record;

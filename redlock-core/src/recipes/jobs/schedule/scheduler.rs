@@ -4,7 +4,6 @@
 use std::{
     future::pending,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -12,34 +11,29 @@ use futures::{FutureExt, select_biased};
 
 use super::{
     Schedule,
-    calendar::{Calendar, Due, format_tick},
+    calendar::{Due, format_tick},
+    context::Context,
     planner::{Planner, Skip},
     record::{RunAttempt, RunSuccess, ScheduleRecord},
-    store::{Snapshot, Store},
+    store::Snapshot,
     tick::Tick,
 };
 use crate::{
     client::Lock,
     events::EventKind,
-    fanout::Nodes,
     held::{Guard, LockHandle},
     outcome::Error,
     recipes::{
-        jobs::{Job, Mark, acquire_unless_done, invocation::Invocation, mark::RunIdentity},
+        jobs::{Mark, acquire_unless_done, invocation::Invocation},
         leader::log_error,
     },
-    rules::Renewal,
-    types::{ConfigError, Moment, ResourceSet},
+    types::Moment,
 };
 
 /// One process's part in a schedule.
 #[derive(Debug)]
 pub struct Scheduler {
-    lock: Lock,
-    name: ResourceSet,
-    calendar: Calendar,
-    retention: Duration,
-    store: Store,
+    context: Context,
     planner: Planner,
     started: Moment,
 }
@@ -81,23 +75,13 @@ enum NoRun {
 impl Scheduler {
     /// Validates the settings. If the record lacks the schedule, it's adopted as of `backdate` ago.
     pub(super) fn new<G>(schedule: &Schedule<G>, backdate: Duration) -> Result<Self, Error> {
-        let lock = schedule.lock.clone();
-        let nodes = &lock.client.nodes;
-        let name = lock.resources()?;
-        let calendar = Calendar::new(&schedule.expression, &schedule.time_zone)?;
-        schedule.check_limits()?;
-        let now = nodes.runtime.wall_clock();
-        let due = calendar.due(now)?;
+        let context = Context::new(schedule)?;
+        let id = context.calendar.id();
         let scheduler = Self {
-            store: Store::new(nodes, lock.key_prefix(), name.first())?,
-            planner: Planner::new(calendar.id(), schedule.limits, now, backdate),
-            started: nodes.now(),
-            retention: schedule.retention,
-            calendar,
-            name,
-            lock,
+            planner: Planner::new(id, schedule.limits, context.now(), backdate),
+            started: context.nodes().now(),
+            context,
         };
-        scheduler.check_ttls(due)?;
         scheduler.emit(EventKind::JobCreated);
         Ok(scheduler)
     }
@@ -113,7 +97,7 @@ impl Scheduler {
     ) -> Result<Option<(Guard, Run)>, Error> {
         let mut failing_tick = None;
         loop {
-            let due = self.calendar.due(self.now())?;
+            let due = self.context.due()?;
             let resume_at = match self.step(due, signal).await {
                 Ok(run) => return Ok(Some(run)),
                 Err(NoRun::Shutdown) => return Ok(None),
@@ -136,10 +120,10 @@ impl Scheduler {
                             Some(&error),
                         );
                     }
-                    self.now() + ERROR_DELAY
+                    self.context.now() + ERROR_DELAY
                 }
             };
-            let wait = self.wait_until(due, resume_at);
+            let wait = self.context.wait_until(due, resume_at);
             if unless(&mut *signal, wait).await.is_none() {
                 return Ok(None);
             }
@@ -152,20 +136,20 @@ impl Scheduler {
     ///
     /// Fails if retrying can't help, or if an outage outlasts the tick or the lock's timeout.
     pub async fn due_run(&mut self) -> Result<Result<(Guard, Run), Skip>, Error> {
-        let started = self.now();
-        let due = self.calendar.due(started)?;
-        let timeout = self.lock.timeout.unwrap_or(Duration::MAX);
+        let started = self.context.now();
+        let due = self.context.calendar.due(started)?;
+        let timeout = self.context.lock.timeout.unwrap_or(Duration::MAX);
         let give_up_at = due.next.min(started + timeout.min(due.interval()));
         loop {
             match self.step(due, &mut pending::<()>()).await {
                 Ok(run) => return Ok(Ok(run)),
                 Err(NoRun::Skip(skip)) => return Ok(Err(skip)),
                 Err(NoRun::Error(error))
-                    if is_permanent(&error) || self.now() + ERROR_DELAY >= give_up_at =>
+                    if is_permanent(&error) || self.context.now() + ERROR_DELAY >= give_up_at =>
                 {
                     return Err(error);
                 }
-                Err(_) => self.sleep(ERROR_DELAY).await,
+                Err(_) => self.context.sleep(ERROR_DELAY).await,
             }
         }
     }
@@ -196,7 +180,7 @@ impl Scheduler {
 
     async fn store_success(&mut self, run: Run, guard: &Guard) -> Result<(), Error> {
         let Run { tick, mark } = run;
-        let finished_at = self.now();
+        let finished_at = self.context.now();
         self.planner.on_success(RunSuccess { tick, finished_at });
         mark.set().await?;
         // If this fails, the mark still tells the other hosts, and the next step repairs the
@@ -218,16 +202,16 @@ impl Scheduler {
 
     /// Waits for the job's lock, and checks that an attempt is due.
     async fn claim(&mut self, due: Due) -> Result<Claim, NoRun> {
-        let job = self.job(due);
+        let job = self.context.job(due);
         let lock = job.lock_with_defaults();
         let (guard, mark) = loop {
             let stored = self.sync(&lock, due).await?;
-            self.planner.check_tick(stored, due, self.now())?;
+            self.planner.check_tick(stored, due, self.context.now())?;
 
             let mark = Mark::new(&lock, &job.identity).map_err(Error::from)?;
             let spec = lock.spec().map_err(Error::from)?;
             let acquisition = lock.clone().retry(mark.retry).acquisition(spec);
-            let too_late = self.wait_until(due, self.planner.deadline(due));
+            let too_late = self.context.wait_until(due, self.planner.deadline(due));
             let acquired = unless(too_late, acquire_unless_done(&acquisition, &mark)).await;
             if let Some(guard) = acquired.ok_or(Skip::Busy)?? {
                 break (guard, mark);
@@ -237,8 +221,8 @@ impl Scheduler {
             let finished_at = tick;
             self.planner.on_success(RunSuccess { tick, finished_at });
         };
-        let snapshot = self.store.read().await?;
-        let now = self.now();
+        let snapshot = self.context.store.read().await?;
+        let now = self.context.now();
         self.observe(snapshot.record);
         match self.planner.next_attempt(snapshot.record, due, now) {
             Ok(attempt) => Ok(Claim {
@@ -274,7 +258,11 @@ impl Scheduler {
             );
         }
         let tick = due.tick;
-        let mut invocation = Invocation::new(self.nodes(), &self.name, Some(&format_tick(tick)));
+        let mut invocation = Invocation::new(
+            self.context.nodes(),
+            &self.context.name,
+            Some(&format_tick(tick)),
+        );
         invocation.attempt = Some(attempt.number);
         mark.invocation = Some(invocation.start());
         Ok((guard, Run { tick, mark }))
@@ -282,17 +270,17 @@ impl Scheduler {
 
     /// Reads the record, reports on it, and adds anything that it lacks.
     async fn sync(&mut self, lock: &Lock, due: Due) -> Result<Option<ScheduleRecord>, NoRun> {
-        let stored = self.store.peek().await?;
+        let stored = self.context.store.peek().await?;
         self.observe(stored);
         self.report(stored, due);
-        let Some(repaired) = self.planner.repair(stored, due, self.now()) else {
+        let Some(repaired) = self.planner.repair(stored, due, self.context.now()) else {
             return Ok(stored);
         };
         // A mere renewal isn't worth waiting for, since the tick can no longer start.
         let guard = if stored == Some(repaired) {
             lock.try_acquire().await?
         } else {
-            let acquired = unless(self.wait_until(due, due.next), lock.acquire()).await;
+            let acquired = unless(self.context.wait_until(due, due.next), lock.acquire()).await;
             Some(acquired.ok_or(Skip::Busy)??)
         };
         let Some(guard) = guard else {
@@ -305,9 +293,9 @@ impl Scheduler {
 
     /// Brings the record up to date if necessary, and returns it.
     async fn repair(&mut self, guard: &Guard) -> Result<Option<ScheduleRecord>, Error> {
-        let snapshot = self.store.read().await?;
-        let now = self.now();
-        let due = self.calendar.due(now)?;
+        let snapshot = self.context.store.read().await?;
+        let now = self.context.now();
+        let due = self.context.calendar.due(now)?;
         self.observe(snapshot.record);
         let Some(record) = self.planner.repair(snapshot.record, due, now) else {
             return Ok(snapshot.record);
@@ -324,13 +312,10 @@ impl Scheduler {
         record: ScheduleRecord,
     ) -> Result<(), Error> {
         guard.check()?;
-        let now = self.now();
-        let until_next = self.calendar.due(now)?.next.duration_since(now);
-        let ttl = until_next
-            .unwrap_or_default()
-            .saturating_add(self.retention);
+        let now = self.context.now();
+        let ttl = self.context.record_ttl(self.context.calendar.due(now)?);
         let is_changed = snapshot.record.is_some_and(|stored| stored.id != record.id);
-        self.store.write(snapshot, record, now, ttl).await?;
+        self.context.store.write(snapshot, record, now, ttl).await?;
         if is_changed {
             self.emit(EventKind::ScheduleChanged);
         }
@@ -338,8 +323,8 @@ impl Scheduler {
     }
 
     fn observe(&mut self, stored: Option<ScheduleRecord>) {
-        let uptime = self.nodes().now().duration_since(self.started);
-        self.planner.observe(stored, self.now(), uptime);
+        let uptime = self.context.nodes().now().duration_since(self.started);
+        self.planner.observe(stored, self.context.now(), uptime);
     }
 
     /// Tells observers about the last success and any missed ticks.
@@ -349,8 +334,12 @@ impl Scheduler {
             last_success: known.success.map(|success| success.finished_at),
             adopted_at: known.adopted_at,
         });
-        let (after, before) = self.planner.take_missed(stored, due, self.now());
-        let ticks = self.calendar.ticks_after(after).take(MAX_MISSED_TICKS);
+        let (after, before) = self.planner.take_missed(stored, due, self.context.now());
+        let ticks = self
+            .context
+            .calendar
+            .ticks_after(after)
+            .take(MAX_MISSED_TICKS);
         let mut missed = ticks.take_while(|tick| *tick < before);
         if let Some(first) = missed.next() {
             self.emit(EventKind::TicksMissed {
@@ -360,55 +349,8 @@ impl Scheduler {
         }
     }
 
-    /// Checks that the nodes accept the TTLs of the lock, the mark and the record.
-    fn check_ttls(&self, due: Due) -> Result<(), ConfigError> {
-        let job = self.job(due);
-        let lock = job.lock_with_defaults();
-        lock.check()?;
-        drop(Mark::new(&lock, &job.identity)?);
-        let record = lock.renewal(Renewal::off()).max_hold(Duration::MAX);
-        let ttl = due.interval().saturating_add(self.retention);
-        let record = record.ttl(ttl.max(self.lock.settings.ttl()));
-        record.check().map_err(|error| {
-            ConfigError::new(format!(
-                "the nodes cannot keep the schedule's record for its retention period: {error}"
-            ))
-        })
-    }
-
-    /// Returns the job that [`once`](crate::Redlock::once) would create for the tick.
-    fn job(&self, due: Due) -> Job {
-        Job {
-            lock: self.lock.clone(),
-            identity: RunIdentity::Tick {
-                tick: format_tick(due.tick),
-                window: due.interval(),
-            },
-            mark_done_on_error: false,
-            skip_if_running: false,
-        }
-    }
-
-    /// Waits until the wall clock reaches `time`, or until another tick is the latest due one.
-    async fn wait_until(&self, due: Due, time: SystemTime) {
-        loop {
-            let now = self.now();
-            let remaining = time.min(due.next).duration_since(now).unwrap_or_default();
-            if remaining.is_zero() || !due.contains(now) {
-                return;
-            }
-            // Timers follow neither a change of the wall clock nor a suspension.
-            self.sleep(remaining.min(CLOCK_CHECK_INTERVAL)).await;
-        }
-    }
-
-    async fn sleep(&self, duration: Duration) {
-        let nodes = self.nodes();
-        nodes.timer(nodes.now().saturating_add(duration)).await;
-    }
-
     fn warn(&self, tick: SystemTime, message: &str, error: Option<&Error>) {
-        let resource = self.name.first();
+        let resource = self.context.name.first();
         let tick = format_tick(tick);
         let error = error.map(tracing::field::display);
         let log = || tracing::warn!(target: "redlocks", ?resource, tick, error, "{message}");
@@ -416,15 +358,10 @@ impl Scheduler {
     }
 
     fn emit(&self, kind: EventKind<'_>) {
-        self.nodes().observers.emit(&self.name, None, kind);
-    }
-
-    fn now(&self) -> SystemTime {
-        self.lock.runtime().wall_clock()
-    }
-
-    fn nodes(&self) -> &Arc<Nodes> {
-        &self.lock.client.nodes
+        self.context
+            .nodes()
+            .observers
+            .emit(&self.context.name, None, kind);
     }
 }
 
@@ -458,8 +395,6 @@ pub(super) fn log_exit(error: &Error) {
 fn is_permanent(error: &Error) -> bool {
     !error.is_transient() && !matches!(error, Error::Lost { .. } | Error::WindowElapsed { .. })
 }
-
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 const ERROR_DELAY: Duration = Duration::from_secs(1);
 
