@@ -5,13 +5,14 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use croner::{
-    Cron, CronError,
-    parser::{CronParser, FixedTimeRule, Year},
+use croner::{Cron, CronError};
+use jiff::{
+    Timestamp, ZonedDateTime,
+    tz::{TimeZone, TimeZoneDatabase},
 };
-use jiff::{Timestamp, ZonedDateTime, tz::TimeZone};
 use sha1_smol::Sha1;
 
+use super::expression;
 use crate::types::{
     ConfigError,
     input::{Quoted, trim},
@@ -38,7 +39,7 @@ impl Calendar {
         let expression = trim(expression);
         let fields: Vec<_> = expression.split_whitespace().collect();
         Ok(Self {
-            cron: parse_expression(expression)?,
+            cron: expression::parse(expression)?,
             zone: parse_zone(trim(zone))?,
             expression: fields.join(" ").to_ascii_uppercase(),
         })
@@ -106,63 +107,31 @@ pub(super) fn format_tick(tick: SystemTime) -> String {
     Timestamp::try_from(tick).unwrap_or_default().to_string()
 }
 
-fn parse_expression(expression: &str) -> Result<Cron, ConfigError> {
-    let invalid = |problem: &str| {
-        let expression = Quoted(expression);
-        ConfigError::new(format!(
-            "the cron expression {expression} is invalid: {problem}"
-        ))
-    };
-    let parser = CronParser::builder()
-        .year(Year::Disallowed)
-        // By default, a list of hours such as `2,14` loses a run when the clocks go forward, and
-        // gains one when they go back.
-        .fixed_time_rule(FixedTimeRule::NoWildcard)
-        .build();
-    let cron = parser.parse(expression).map_err(|error| {
-        let is_complete = matches!(expression.split_whitespace().count(), 5 | 6);
-        if is_complete {
-            invalid(error.to_string().trim_end_matches('.'))
-        } else {
-            invalid(
-                "use five fields (minute, hour, day, month and weekday), six with the second \
-                 first, or one of @hourly, @daily, @weekly, @monthly and @yearly",
-            )
-        }
-    })?;
-    if has_ambiguous_days(&cron) {
-        return Err(invalid(
-            "cron implementations disagree on a step like */2 when both day fields are \
-             restricted, so write it as a range like 1-31/2 to run when either field matches",
-        ));
-    }
-    Ok(cron)
-}
-
-/// Returns `true` if Vixie cron would require both day fields to match, but `croner` only one.
-fn has_ambiguous_days(cron: &Cron) -> bool {
-    let pattern = &cron.pattern;
-    let fields: Vec<_> = pattern.as_str().split_whitespace().collect();
-    let [.., day, _, weekday] = fields[..] else {
-        return false;
-    };
-    !pattern.is_dom_wildcard()
-        && !pattern.is_dow_wildcard()
-        && !pattern.matches_dom_and_dow()
-        && (day.starts_with('*') || weekday.starts_with('*'))
-}
-
 fn parse_zone(name: &str) -> Result<TimeZone, ConfigError> {
-    // These files in the system's database differ from host to host.
-    let is_local = ["localtime", "posixrules"].contains(&&*name.to_ascii_lowercase());
-    let zone = TimeZone::get(name).ok();
-    let zone = zone.filter(|zone| !zone.is_unknown() && !is_local);
-    zone.ok_or_else(|| {
-        ConfigError::new(format!(
-            "the time zone {} is unknown: use an IANA name such as Europe/Berlin or UTC",
-            Quoted(name)
-        ))
-    })
+    let invalid =
+        |problem: &str| ConfigError::new(format!("the time zone {} {problem}", Quoted(name)));
+    let zone = match &*name.to_ascii_uppercase() {
+        "EST" => {
+            return Err(invalid(
+                "has no daylight saving time: use America/New_York, or Etc/GMT+5 for a fixed offset",
+            ));
+        }
+        "MST" => {
+            return Err(invalid(
+                "has no daylight saving time: use America/Denver, or America/Phoenix for Arizona",
+            ));
+        }
+        // These files in the system's database differ from host to host.
+        "LOCALTIME" | "POSIXRULES" => None,
+        _ => find_zone(name),
+    };
+    zone.ok_or_else(|| invalid("is unknown: use an IANA name such as Europe/Berlin or UTC"))
+}
+
+fn find_zone(name: &str) -> Option<TimeZone> {
+    // Some systems leave out older names, such as US/Eastern.
+    let zone = TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name));
+    zone.ok().filter(|zone| !zone.is_unknown())
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 mod calendar;
 mod context;
 mod edit;
+mod expression;
 mod planner;
 mod record;
 mod scheduler;

@@ -146,3 +146,11 @@ fn errors_name_the_problem() {
         assert!(message.contains("use an IANA name"), "{zone}: {message}");
     }
 }
+
+#[test]
+fn abbreviations_without_daylight_saving_time_are_refused() {
+    for (zone, remedy) in [("EST", "America/New_York"), ("mst", "America/Denver")] {
+        let message = error("@daily", zone);
+        assert!(message.contains(remedy), "{message}");
+    }
+}
