@@ -22,6 +22,7 @@ use crate::types::{
 #[derive(Clone, Debug)]
 pub(super) struct Calendar {
     cron: Cron,
+    /// The zone as it was at startup. Searches use its current rules.
     zone: TimeZone,
     /// The expression in upper case, with single spaces between its fields.
     expression: String,
@@ -56,8 +57,9 @@ impl Calendar {
 
     /// Returns the ticks on either side of `now`.
     pub(super) fn due(&self, now: SystemTime) -> Result<Due, ConfigError> {
-        let tick = self.search(now, |start| self.cron.find_previous_occurrence(start, true));
-        let due = tick.zip(self.next_after(now));
+        let zone = self.current_zone();
+        let previous = |start: &_| self.cron.find_previous_occurrence(start, true);
+        let due = search(now, &zone, previous).zip(self.next_after(now, &zone));
         let due = due.map(|(tick, next)| Due { tick, next });
         due.filter(|due| due.contains(now)).ok_or_else(|| {
             ConfigError::new(format!(
@@ -69,24 +71,30 @@ impl Calendar {
 
     /// Returns the ticks that follow `time`, in order.
     pub(super) fn ticks_after(&self, time: SystemTime) -> impl Iterator<Item = SystemTime> {
-        iter::successors(self.next_after(time), |tick| self.next_after(*tick))
+        let zone = self.current_zone();
+        let first = self.next_after(time, &zone);
+        iter::successors(first, move |tick| self.next_after(*tick, &zone))
     }
 
-    fn next_after(&self, time: SystemTime) -> Option<SystemTime> {
-        self.search(time, |start| self.cron.find_next_occurrence(start, false))
+    /// Returns a tick's date in the schedule's zone, such as `2027-02-01`.
+    pub(super) fn date(&self, tick: SystemTime) -> String {
+        let tick = Timestamp::try_from(tick).unwrap_or_default();
+        tick.to_zoned_datetime(self.current_zone())
+            .date()
+            .to_string()
     }
 
-    fn search(
-        &self,
-        from: SystemTime,
-        find: impl FnOnce(&ZonedDateTime) -> Result<ZonedDateTime, CronError>,
-    ) -> Option<SystemTime> {
-        // With a fraction of a second, a backward search can return a future tick when the clocks
-        // are about to go back.
-        let second = Timestamp::try_from(from).ok()?.as_second();
-        let start = Timestamp::from_second(second).ok()?;
-        let found = find(&start.to_zoned_datetime(self.zone.clone())).ok()?;
-        found.timestamp().try_into().ok()
+    fn next_after(&self, time: SystemTime, zone: &TimeZone) -> Option<SystemTime> {
+        search(time, zone, |start| {
+            self.cron.find_next_occurrence(start, false)
+        })
+    }
+
+    /// Looks the zone up again, so that an update of the system's database doesn't leave this
+    /// process with different ticks from one that has restarted. `jiff` caches the result.
+    fn current_zone(&self) -> TimeZone {
+        let zone = self.zone.iana_name().and_then(find_zone);
+        zone.unwrap_or_else(|| self.zone.clone())
     }
 }
 
@@ -105,6 +113,19 @@ impl Due {
 /// Formats a tick as an RFC 3339 time in UTC. This names its mark, so it's a stored format.
 pub(super) fn format_tick(tick: SystemTime) -> String {
     Timestamp::try_from(tick).unwrap_or_default().to_string()
+}
+
+fn search(
+    from: SystemTime,
+    zone: &TimeZone,
+    find: impl FnOnce(&ZonedDateTime) -> Result<ZonedDateTime, CronError>,
+) -> Option<SystemTime> {
+    // With a fraction of a second, a backward search can return a future tick when the clocks are
+    // about to go back.
+    let second = Timestamp::try_from(from).ok()?.as_second();
+    let start = Timestamp::from_second(second).ok()?;
+    let found = find(&start.to_zoned_datetime(zone.clone())).ok()?;
+    found.timestamp().try_into().ok()
 }
 
 fn parse_zone(name: &str) -> Result<TimeZone, ConfigError> {

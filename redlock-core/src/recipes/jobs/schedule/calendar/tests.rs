@@ -154,3 +154,23 @@ fn abbreviations_without_daylight_saving_time_are_refused() {
         assert!(message.contains(remedy), "{message}");
     }
 }
+
+#[test]
+fn searches_use_the_current_rules_of_the_zone() {
+    let mut calendar = Calendar::new("0 2 * * *", "Europe/Berlin").unwrap();
+    // This is what a process holds if the database was updated after it started.
+    calendar.zone = TimeZone::tzif("Europe/Berlin", &utc_rules()).unwrap();
+    let now = time("2027-01-09T12:00:00Z");
+    assert_eq!(
+        calendar.due(now).unwrap().tick,
+        time("2027-01-09T01:00:00Z")
+    );
+    let next = calendar.ticks_after(now).next();
+    assert_eq!(next, Some(time("2027-01-10T01:00:00Z")));
+}
+
+/// Returns a version 1 TZif file with no transitions and an offset of zero.
+fn utc_rules() -> Vec<u8> {
+    let counts = [0, 0, 0, 0, 1, 4].map(u32::to_be_bytes).concat();
+    [&b"TZif"[..], &[0; 16], &counts, &[0; 6], b"UTC\0"].concat()
+}
