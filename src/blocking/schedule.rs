@@ -79,6 +79,15 @@ impl<G> Schedule<G> {
         self
     }
 
+    /// Sets how often the schedule rereads its record between ticks. Defaults to one minute.
+    ///
+    /// See the async [`Schedule::poll_interval`](crate::recipes::Schedule::poll_interval) for
+    /// details.
+    pub fn poll_interval(mut self, interval: Duration) -> Self {
+        self.inner = self.inner.poll_interval(interval);
+        self
+    }
+
     /// Gives up the lock if an attempt runs for longer than this, so that another process can
     /// retry.
     ///

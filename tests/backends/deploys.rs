@@ -92,7 +92,7 @@ async fn try_schedule(url: &str, expression: &str) -> Skip {
     let schedule = redlock(url).schedule("job", expression);
     let schedule = schedule.start_within(Duration::from_secs(1));
     let mut scheduler = schedule.scheduler(HOUR).unwrap();
-    scheduler.due_run().await.unwrap().unwrap_err()
+    scheduler.due_run().await.unwrap().unwrap_err().reason
 }
 
 fn count(replicas: &[Replica], text: &str) -> usize {

@@ -145,6 +145,34 @@ fn schedule_warns_about_change_and_abandoned_tick() {
     }
 }
 
+#[test]
+fn schedule_that_fails_to_start_is_named() {
+    let lines = log(LevelFilter::WARN, async |nodes, _| {
+        let redlock = Redlock::builder().node(nodes[0].clone()).build().unwrap();
+        let schedule = redlock.schedule("billing", "*/90 * * * *");
+        schedule.run(async |_| ()).await.unwrap_err();
+    });
+    let expected = r#"a schedule failed to start resource="billing""#;
+    assert!(lines.concat().contains(expected), "{lines:#?}");
+}
+
+#[test]
+fn exhausted_tick_is_logged_once_despite_rereads() {
+    let lines = log(LevelFilter::WARN, async |nodes, _| {
+        let redlock = Redlock::builder().node(nodes[0].clone()).build().unwrap();
+        let (sender, mut failures) = tokio::sync::mpsc::unbounded_channel();
+        let signal = async {
+            failures.recv().await;
+            sleep(HOUR / 2).await;
+        };
+        let schedule = redlock.schedule("job", "@hourly").max_attempts(1);
+        let job = async |_| sender.send(()).map_or(Ok(()), |()| Err("failed"));
+        schedule.run_with_shutdown(signal, job).await.unwrap();
+    });
+    let count = lines.concat().matches("used up its attempts").count();
+    assert_eq!(count, 1, "{lines:#?}");
+}
+
 /// Makes one call per ending, and names each tick after it.
 async fn end_calls_in_every_way(node: &FaultyNode<MemoryNode>, redlock: &Redlock) {
     let job = |tick| redlock.once("job", tick, HOUR);

@@ -13,7 +13,10 @@ use redlocks::{
     settings::RestartPolicy,
 };
 use redlocks_tests::timeouts::HOUR;
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
 
 use crate::support::{MS, Nodes, SECOND};
 
@@ -57,6 +60,7 @@ async fn invalid_settings_fail_before_any_request() {
         (daily().start_within(MS), "one second to start"),
         (daily().retention(Duration::ZERO), "at least one second"),
         (daily().retention(Duration::MAX), "retention period"),
+        (daily().poll_interval(MS), "poll interval"),
         (daily().max_hold(Duration::ZERO), "maximum hold time"),
     ] {
         let error = startup_error(schedule).await;
@@ -112,6 +116,25 @@ async fn signal_before_the_call_sends_no_requests() {
     let run = schedule.run_with_shutdown(async {}, async |_| ());
     run.await.unwrap();
     assert_eq!(node.calls().total(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn signal_is_polled_while_job_runs() {
+    let redlock = Nodes::new(1).redlock();
+    let (has_started, must_stop) = (Notify::new(), Notify::new());
+    let signal = async {
+        has_started.notified().await;
+        must_stop.notify_one();
+    };
+    let schedule = redlock
+        .schedule("job", "@hourly")
+        .poll_interval(Duration::MAX);
+    let run = schedule.run_with_shutdown(signal, async |_| {
+        has_started.notify_one();
+        must_stop.notified().await;
+    });
+    let result = timeout(2 * HOUR, run).await;
+    result.expect("the job was never told to stop").unwrap();
 }
 
 async fn startup_error(schedule: Schedule) -> Error {

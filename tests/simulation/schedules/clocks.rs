@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::fleet::{END, Fault, HOUR, on_each_topology, secs};
+use super::fleet::{DAY, END, Fault, HOUR, on_each_topology, secs};
 
 #[test]
 fn ticks_stay_in_order_when_faster_clock_joins() {
@@ -129,5 +129,36 @@ fn clock_that_is_set_back_repeats_nothing() {
         fleet.go_to(2 * HOUR + 60);
         fleet.set_skew(0, -120);
         fleet.assert_every_tick_finishes();
+    });
+}
+
+#[test]
+fn clock_that_is_set_back_does_not_run_tick_that_it_has_not_passed() {
+    on_each_topology(|fleet| {
+        fleet.go_to(DAY + 1800);
+        fleet.start(1);
+        // By its new clock and its uptime, the host seems to have started before the latest tick.
+        fleet.go_to(DAY + HOUR + 1200);
+        fleet.set_skew(0, -20 * 3600);
+        fleet.wait(20);
+        fleet.set_skew(0, 0);
+        fleet.assert_finished_by(DAY + 2 * HOUR + 900, &[DAY + HOUR, DAY + 2 * HOUR]);
+    });
+}
+
+#[test]
+fn missed_ticks_are_reported_after_clock_is_corrected() {
+    on_each_topology(|fleet| {
+        fleet.start(1);
+        fleet.go_to(HOUR + 900);
+        fleet.set_skew(0, 24 * 3600);
+        fleet.wait(900);
+        fleet.set_skew(0, 0);
+        fleet.go_to(2 * HOUR + 900);
+        fleet.history().missed.clear();
+        fleet.hosts[0].process.freeze(secs(2 * HOUR));
+        fleet.go_to(4 * HOUR + 1800);
+        let missed = [("2027-01-04T03:00:00Z".to_owned(), 1)];
+        assert_eq!(fleet.history().missed, missed);
     });
 }

@@ -195,6 +195,11 @@ impl Fleet {
         (self.release.configure)(redlock.schedule("job", self.release.expression))
     }
 
+    /// Returns a value that sends SIGTERM to the host when it's dropped.
+    pub(super) fn take_signal(&mut self, index: usize) -> impl Send + use<> {
+        self.hosts[index].stop.take()
+    }
+
     /// Sends SIGTERM to a host.
     pub(super) fn signal(&mut self, index: usize) {
         self.hosts[index].stop = None;

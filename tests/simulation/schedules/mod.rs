@@ -9,4 +9,8 @@ mod crontab;
 mod deploys;
 mod failures;
 mod fleet;
+mod keys;
 mod outages;
+mod overload;
+mod rereads;
+mod writes;

@@ -1,14 +1,20 @@
 //! Faults of the nodes and the network.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
 };
 
-use redlock_core::{Lease, Redlock, Resource};
+use redlock_core::{Lease, Redlock, Resource, Ttl};
 use redlock_testkit::{Key, MemoryNode, Network, SimLink};
 
-use super::fleet::{END, Fault, Fleet, HOUR, on_each_topology, secs};
+use super::{
+    fleet::{END, Fault, Fleet, HOUR, on_each_topology, secs},
+    keys::{on_deleted_record, plant, records, token_with_label},
+};
 
 #[test]
 fn tick_that_is_due_during_outage_runs_afterward() {
@@ -90,7 +96,7 @@ fn stalled_write_of_attempt_does_not_lose_tick() {
     on_each_topology(|fleet| {
         fleet.start(3);
         fleet.go_to(2 * HOUR - 100);
-        stall_next_write(fleet);
+        stall_next_write(fleet, 90);
         fleet.assert_every_tick_finishes();
     });
 }
@@ -101,7 +107,7 @@ fn stalled_write_does_not_use_up_single_attempt() {
         fleet.release.configure = |schedule| schedule.max_attempts(1);
         fleet.start(3);
         fleet.go_to(2 * HOUR - 100);
-        stall_next_write(fleet);
+        stall_next_write(fleet, 45);
         fleet.assert_every_tick_finishes();
     });
 }
@@ -113,7 +119,7 @@ fn attempt_that_is_stored_just_before_outage_still_starts() {
         fleet.start(1);
         fleet.go_to(2 * HOUR - 100);
         crash_after_next_write(fleet);
-        fleet.go_to(2 * HOUR + 90);
+        fleet.go_to(2 * HOUR + 45);
         assert!(fleet.starts(2 * HOUR).is_empty());
         fleet.cluster.heal();
         fleet.assert_every_tick_finishes();
@@ -207,38 +213,17 @@ fn crash_after_next_write(fleet: &Fleet) {
     }
 }
 
-/// Stalls each node for 90 seconds once it has deleted the older of its two record keys.
-fn stall_next_write(fleet: &Fleet) {
+/// Stalls each node for a while once it has deleted the older of its two record keys.
+fn stall_next_write(fleet: &Fleet, seconds: u64) {
     for node in fleet.cluster.nodes() {
         let sim = fleet.sim.clone();
         on_deleted_record(fleet, node, move |node| {
             node.hang();
-            sim.at(sim.now().saturating_add(secs(90)), move || node.resume());
+            sim.at(sim.now().saturating_add(secs(seconds)), move || {
+                node.resume()
+            });
         });
     }
-}
-
-/// Calls `action` the first time that the node has only one record.
-fn on_deleted_record(
-    fleet: &Fleet,
-    node: &MemoryNode,
-    action: impl Fn(MemoryNode) + Send + 'static,
-) {
-    assert_eq!(records(node).len(), 2, "the previous record is gone");
-    let node = node.clone();
-    let mut is_armed = true;
-    fleet.sim.after_each_step(move || {
-        if is_armed && records(&node).len() < 2 {
-            is_armed = false;
-            action(node.clone());
-        }
-    });
-}
-
-fn records(node: &MemoryNode) -> Vec<Key> {
-    let mut keys = node.keys();
-    keys.retain(|key| key.resource.as_str().contains("schedule:"));
-    keys
 }
 
 #[test]
@@ -337,15 +322,56 @@ fn hung_node_does_not_stop_schedule_that_fires_every_second() {
 }
 
 #[test]
-fn idle_schedule_sends_nothing() {
+fn job_that_ends_during_outage_is_not_repeated() {
     on_each_topology(|fleet| {
         fleet.start(3);
-        fleet.go_to(HOUR + 700);
-        let node = &fleet.cluster.nodes()[0];
-        let calls = node.calls();
-        fleet.go_to(2 * HOUR - 5);
-        assert_eq!(node.calls(), calls);
+        fleet.go_to(HOUR + 590);
+        // The lock expires during the outage, and the waiters reconnect before the runner does.
+        let links = &fleet.hosts[fleet.take_runner().unwrap()].links;
+        links.iter().for_each(SimLink::partition);
+        fleet.outage(MemoryNode::crash, 65);
+        let holders = fleet.cluster.nodes()[0].clone();
+        while holders
+            .keys()
+            .iter()
+            .all(|key| key.resource.as_str() != "job")
+        {
+            fleet.sim.advance(Duration::from_millis(50));
+        }
+        links.iter().for_each(SimLink::heal);
+        fleet.assert_every_tick_finishes();
     });
+}
+
+#[test]
+fn per_minute_job_survives_restart_of_servers() {
+    on_each_topology(|fleet| {
+        let tick = start_per_minute_job(fleet);
+        fleet.outage(MemoryNode::crash, 30);
+        fleet.assert_finished_by(tick + 58, &[tick]);
+        assert_eq!(fleet.starts(tick).len(), 1);
+    });
+}
+
+#[test]
+fn paused_per_minute_job_gets_no_rival() {
+    on_each_topology(|fleet| {
+        let tick = start_per_minute_job(fleet);
+        let runner = fleet.take_runner().unwrap();
+        fleet.hosts[runner].process.freeze(secs(35));
+        fleet.assert_finished_by(tick + 58, &[tick]);
+        assert_eq!(fleet.starts(tick).len(), 1);
+    });
+}
+
+/// Advances five seconds into a run that takes fifty, and returns its tick.
+fn start_per_minute_job(fleet: &mut Fleet) -> u64 {
+    fleet.release.expression = "* * * * *";
+    fleet.release.job_duration = secs(50);
+    fleet.go_to(HOUR - 30);
+    fleet.start(3);
+    fleet.go_to(HOUR + 5);
+    HOUR
 }
 
 #[test]
@@ -373,17 +399,12 @@ fn record_in_unknown_format_fails_startup_and_is_never_overwritten() {
 
 /// Replaces one of the record's keys with what a later version might write.
 fn plant_unknown_record(fleet: &Fleet, redlock: &Redlock) -> Lease {
-    use redlock_core::{LockNode, Operation, Request, Token, Ttl};
-
     let resource: Resource = records(&fleet.cluster.nodes()[0])[0].resource.clone();
     let reset = fleet.sim.block_on(redlock.reset(&resource));
     assert!(reset.unwrap().is_complete());
-    let token = Token::from_random([7; 20]).with_owner(&"v2,later".try_into().unwrap());
-    let ttl = Ttl::new(secs(9 * HOUR)).unwrap();
-    let operation = Operation::Acquire { ttl, fence: None };
-    let request = Request::new(resource.clone(), token.clone(), operation);
+    let token = token_with_label("v2,later");
     for node in fleet.cluster.nodes() {
-        fleet.sim.block_on(node.call(&request)).unwrap();
+        plant(fleet, node, &resource, &token);
     }
-    Lease::new(resource, token, ttl)
+    Lease::new(resource, token, Ttl::new(secs(9 * HOUR)).unwrap())
 }

@@ -29,6 +29,7 @@ pub(super) struct Context {
     pub(super) name: ResourceSet,
     pub(super) calendar: Calendar,
     pub(super) store: Store,
+    pub(super) poll_interval: Duration,
     retention: Duration,
 }
 
@@ -41,6 +42,7 @@ impl Context {
         schedule.check_limits()?;
         let context = Self {
             store: Store::new(&lock.client.nodes, lock.key_prefix(), name.first())?,
+            poll_interval: schedule.poll_interval,
             retention: schedule.retention,
             calendar,
             name,

@@ -1,5 +1,7 @@
 //! Lets an operator change a schedule's record, without knowing its expression.
 
+use std::time::Duration;
+
 use super::{
     DEFAULT_RETENTION,
     record::ScheduleRecord,
@@ -44,10 +46,13 @@ impl RecordEdit<'_> {
     /// # Errors
     ///
     /// Fails if the lock was lost, or without a quorum.
-    pub async fn commit(mut self) -> Result<(), Error> {
-        self.guard.check()?;
+    pub async fn commit(self) -> Result<(), Error> {
         let now = self.redlock.client.nodes.runtime.wall_clock();
+        let record = self.record.replacing(self.snapshot.record, now);
         let ttl = self.snapshot.remaining.unwrap_or(DEFAULT_RETENTION);
-        self.store.write(self.snapshot, self.record, now, ttl).await
+        let write = self
+            .store
+            .write(self.guard, self.snapshot, record, ttl, Duration::ZERO);
+        write.await.map(drop)
     }
 }

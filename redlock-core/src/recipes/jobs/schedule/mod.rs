@@ -13,13 +13,13 @@ mod tick;
 
 use std::{future::pending, marker::PhantomData, panic::AssertUnwindSafe, time::Duration};
 
-use futures::FutureExt;
+use futures::{FutureExt, select_biased};
 
 pub use self::{
     edit::RecordEdit,
     planner::Skip,
     record::{RunAttempt, RunSuccess, ScheduleRecord},
-    scheduler::{Run, RunOutcome, Scheduler},
+    scheduler::{Run, RunOutcome, Scheduler, Skipped},
     tick::{Tick, TickOutput},
 };
 use self::{planner::Limits, scheduler::log_exit};
@@ -65,6 +65,7 @@ impl Redlock {
                 start_within: Duration::MAX,
             },
             retention: DEFAULT_RETENTION,
+            poll_interval: DEFAULT_POLL_INTERVAL,
             guard: PhantomData,
         }
     }
@@ -94,6 +95,7 @@ pub struct Schedule<G = Guard> {
     time_zone: String,
     limits: Limits,
     retention: Duration,
+    poll_interval: Duration,
     #[debug(skip)]
     guard: PhantomData<fn() -> G>,
 }
@@ -108,6 +110,7 @@ impl Schedule {
             time_zone: self.time_zone,
             limits: self.limits,
             retention: self.retention,
+            poll_interval: self.poll_interval,
             guard: PhantomData,
         }
     }
@@ -161,6 +164,17 @@ impl<G> Schedule<G> {
         self
     }
 
+    /// Sets how often the schedule rereads its record between ticks, which takes one request per
+    /// node. Defaults to one minute, and has to be at least a second.
+    ///
+    /// Rereading lets a process notice that a tick was given fresh attempts, and restore a record
+    /// that the nodes have lost. Raise the interval for a server that bills by the request or
+    /// suspends when idle. With [`Duration::MAX`], the schedule sends nothing between ticks.
+    pub const fn poll_interval(mut self, interval: Duration) -> Self {
+        self.poll_interval = interval;
+        self
+    }
+
     /// Configures the lock that is held while the job runs, for example its [`ttl`](Lock::ttl) or
     /// [`owner`](Lock::owner).
     ///
@@ -183,8 +197,9 @@ impl<G> Schedule<G> {
     /// but any tasks or threads that it started keep running. Call
     /// [`tick.check()?`](crate::LockHandle::check) between synchronous steps.
     ///
-    /// Each attempt runs a fresh clone of the closure, so capture values that aren't `Clone` by
-    /// reference or in an `Arc`.
+    /// Each attempt runs a fresh clone of the closure, so changes to captured values don't carry
+    /// over: a counter that was moved into it reads 0 every time. Capture shared state, and values
+    /// that aren't `Clone`, by reference or in an `Arc`.
     ///
     /// # Errors
     ///
@@ -206,9 +221,12 @@ impl<G> Schedule<G> {
 
     /// Like [`run`](Self::run), but returns `Ok` once `signal` has completed and no job is running.
     ///
-    /// The signal can be any future, and its output is ignored. It doesn't interrupt an attempt
-    /// that has been recorded, and if that succeeds during an outage, the call keeps trying to
-    /// [mark it as done](crate::Mark::set). Call [`Redlock::flush`] before `main` returns.
+    /// The signal can be any future, and its output is ignored. It's polled while a job runs too,
+    /// so it can ask the job to stop early, but it doesn't interrupt an attempt.
+    ///
+    /// An outage can delay the shutdown. The call keeps trying to record an attempt for up to the
+    /// lock's TTL, and to [mark a success as done](crate::Mark::set) for up to the time between two
+    /// ticks. Call [`Redlock::flush`] before `main` returns.
     ///
     /// # Errors
     ///
@@ -231,19 +249,27 @@ impl<G> Schedule<G> {
     {
         let this = self.clone();
         // Box the signal and the closure, so that large ones aren't copied around on the stack.
-        let mut signal = Box::pin(unconstrained(signal));
+        let signal = Box::pin(unconstrained(signal)).map(drop).shared();
         let job = Box::new(job);
         async move {
             let mut scheduler = this.scheduler(Duration::ZERO)?;
-            while let Some((guard, run)) = Box::pin(scheduler.next_run(&mut signal)).await? {
-                let outcome = run_job(&guard, run.tick(&guard), job.clone()).await;
-                // A failure is reported to observers.
-                let _ = Box::pin(scheduler.finish(run, &guard, outcome)).await;
-                if guard.is_valid() {
-                    guard.release().await;
+            let mut stop = signal.clone();
+            let runs = async {
+                while let Some((guard, run)) = Box::pin(scheduler.next_run(&mut stop)).await? {
+                    let outcome = run_job(&guard, run.tick(&guard), job.clone()).await;
+                    // A failure is reported to observers.
+                    let _ = Box::pin(scheduler.finish(run, &guard, outcome)).await;
+                    if guard.is_valid() {
+                        guard.release().await;
+                    }
                 }
+                Ok(())
+            };
+            // The signal may have work of its own, such as cancelling a token that the job watches.
+            select_biased! {
+                never = signal.then(|()| pending()) => never,
+                result = runs.fuse() => result,
             }
-            Ok(())
         }
     }
 
@@ -251,7 +277,7 @@ impl<G> Schedule<G> {
     /// of `backdate` ago. Public only for the CLI and the blocking API.
     #[doc(hidden)]
     pub fn scheduler(&self, backdate: Duration) -> Result<Scheduler, Error> {
-        Scheduler::new(self, backdate).inspect_err(log_exit)
+        Scheduler::new(self, backdate).inspect_err(|error| log_exit(&self.lock, error))
     }
 
     fn check_limits(&self) -> Result<(), ConfigError> {
@@ -269,6 +295,8 @@ impl<G> Schedule<G> {
             "a schedule's maximum hold time must be at least one second"
         } else if self.retention < second {
             "the retention period of a schedule's record must be at least one second"
+        } else if self.poll_interval < second {
+            "a schedule's poll interval must be at least one second"
         } else {
             return Ok(());
         };
@@ -306,3 +334,5 @@ async fn run_job<G, R: TickOutput>(
 }
 
 const DEFAULT_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+
+const DEFAULT_POLL_INTERVAL: Duration = Duration::from_secs(60);

@@ -7,7 +7,7 @@ use super::{
     record::{RunAttempt, RunSuccess, ScheduleRecord},
 };
 
-/// What one process knows about its schedule, beyond what is in the record.
+/// What one process knows about its schedule.
 #[derive(Debug)]
 pub(super) struct Planner {
     id: u64,
@@ -22,8 +22,12 @@ pub(super) struct Planner {
     /// processes carry on after the nodes have lost their data. Once it's set, another ID in the
     /// record means that a deploy is replacing this process.
     recorded_adoption: Option<SystemTime>,
-    /// The last success that this process has had or seen.
+    /// The newest record that this process has read or written, in case the nodes lose it.
+    newest: Option<ScheduleRecord>,
+    /// The last success that this process has had or seen, unless it has been reset.
     success: Option<RunSuccess>,
+    /// When the job last succeeded, even if that has been reset.
+    succeeded_at: Option<SystemTime>,
     /// Every tick up to this time is known to have been attempted, or was reported as missed.
     accounted_until: Option<SystemTime>,
 }
@@ -46,7 +50,7 @@ pub enum Skip {
     BeforeAdoption,
     /// The time for starting the tick has passed.
     TooLate,
-    /// The time for starting the tick passed while this host waited for the job's lock.
+    /// This host gave up waiting for the job's lock.
     Busy,
     /// The tick has used up its attempts.
     Exhausted,
@@ -63,12 +67,14 @@ impl Planner {
             uptime_at_start: Duration::ZERO,
             backdate,
             recorded_adoption: None,
+            newest: None,
             success: None,
+            succeeded_at: None,
             accounted_until: None,
         }
     }
 
-    /// Learns from the stored record. The other methods expect it to have been observed.
+    /// Learns from the stored record. The other methods go by the newest one observed so far.
     pub(super) fn observe(
         &mut self,
         stored: Option<ScheduleRecord>,
@@ -85,20 +91,44 @@ impl Planner {
         let own = stored.filter(|record| record.id == self.id);
         let adoptions = [self.recorded_adoption, own.map(|record| record.adopted_at)];
         self.recorded_adoption = adoptions.into_iter().flatten().min();
-        let successes = [self.success, stored.and_then(|record| record.success)];
+        self.remember(stored);
+        let successes = [self.success, self.newest.and_then(|record| record.success)];
         let successes = successes.into_iter().flatten();
         self.success = successes.filter(|it| is_plausible(it.tick, now)).max();
+        let finished_at = self.success.map(|success| success.finished_at);
+        self.succeeded_at = finished_at.or(self.succeeded_at.filter(|it| is_plausible(*it, now)));
     }
 
-    /// Returns the record to write if the stored one lacks this process's adoption or a success
-    /// that it knows of, or if no attempt is going to renew it for the next tick.
+    /// Keeps the newer of the stored record and the remembered one.
+    fn remember(&mut self, stored: Option<ScheduleRecord>) {
+        let Some((known, mut newest)) = self.newest.zip(self.newest.max(stored)) else {
+            self.newest = stored;
+            return;
+        };
+        // No write removes an attempt, so this one adopted the schedule after a loss of data.
+        if newest.attempt.is_none() {
+            newest.attempt = known.attempt;
+            newest.success = newest.success.max(known.success);
+        }
+        // Only a reset removes a tick's success while keeping its attempt.
+        if let Some(success) = known.success
+            && newest.unfinished_tick() == Some(success.tick)
+        {
+            self.success.take_if(|own| own.tick == success.tick);
+        }
+        self.newest = Some(newest);
+    }
+
+    /// Returns the record to write if the stored one is outdated, if it lacks this process's
+    /// adoption or a success that it knows of, or if no attempt is going to renew it for the next
+    /// tick.
     pub(super) fn repair(
         &self,
         stored: Option<ScheduleRecord>,
         due: Due,
         now: SystemTime,
     ) -> Option<ScheduleRecord> {
-        let mut record = stored.unwrap_or(self.record(None));
+        let mut record = self.newest.unwrap_or(self.record(None));
         if !self.is_adopted() {
             record.id = self.id;
             record.adopted_at = self.adopted_at();
@@ -114,13 +144,8 @@ impl Planner {
     /// Decides whether the tick may still start on any host.
     ///
     /// This doesn't need the job's lock, because an attempt in progress can't change the answer.
-    pub(super) fn check_tick(
-        &self,
-        stored: Option<ScheduleRecord>,
-        due: Due,
-        now: SystemTime,
-    ) -> Result<(), Skip> {
-        let attempted = latest_attempt(stored, now).map(|attempt| attempt.tick);
+    pub(super) fn check_tick(&self, due: Due, now: SystemTime) -> Result<(), Skip> {
+        let attempted = self.latest_attempt(now).map(|attempt| attempt.tick);
         let succeeded = self.success.map(|success| success.tick);
         let tick = Some(due.tick);
         if succeeded == tick {
@@ -137,14 +162,11 @@ impl Planner {
     }
 
     /// Returns the attempt that the holder of the job's lock should start now.
-    pub(super) fn next_attempt(
-        &self,
-        stored: Option<ScheduleRecord>,
-        due: Due,
-        now: SystemTime,
-    ) -> Result<RunAttempt, Skip> {
-        self.check_tick(stored, due, now)?;
-        let previous = latest_attempt(stored, now).filter(|attempt| attempt.tick == due.tick);
+    pub(super) fn next_attempt(&self, due: Due, now: SystemTime) -> Result<RunAttempt, Skip> {
+        self.check_tick(due, now)?;
+        let previous = self
+            .latest_attempt(now)
+            .filter(|attempt| attempt.tick == due.tick);
         let made = previous.map_or(0, |attempt| attempt.number);
         if made >= self.limits.max_attempts {
             return Err(Skip::Exhausted);
@@ -177,13 +199,8 @@ impl Planner {
 
     /// Returns the exclusive bounds of the ticks that no host has attempted and that can no longer
     /// start. Each tick is only included once.
-    pub(super) fn take_missed(
-        &mut self,
-        stored: Option<ScheduleRecord>,
-        due: Due,
-        now: SystemTime,
-    ) -> (SystemTime, SystemTime) {
-        let attempted = stored.and_then(|record| Some(record.attempt?.tick));
+    pub(super) fn take_missed(&mut self, due: Due, now: SystemTime) -> (SystemTime, SystemTime) {
+        let attempted = self.newest.and_then(|record| Some(record.attempt?.tick));
         let succeeded = self.success.map(|success| success.tick);
         let known = [self.accounted_until, attempted, succeeded];
         // Backdating an adoption doesn't make the ticks before it missed.
@@ -199,8 +216,12 @@ impl Planner {
     }
 
     /// Returns the tick that `due` replaces in the record, if it was attempted but never succeeded.
-    pub(super) fn abandoned(&self, stored: Option<ScheduleRecord>, due: Due) -> Option<SystemTime> {
-        let tick = stored?.attempt.filter(|attempt| attempt.number > 0)?.tick;
+    pub(super) fn abandoned(&self, due: Due) -> Option<SystemTime> {
+        let tick = self
+            .newest?
+            .attempt
+            .filter(|attempt| attempt.number > 0)?
+            .tick;
         let succeeded = self.success.map(|success| success.tick);
         (succeeded < Some(tick) && tick < due.tick).then_some(tick)
     }
@@ -208,6 +229,32 @@ impl Planner {
     /// Returns the time from which the tick may no longer start.
     pub(super) fn deadline(&self, due: Due) -> SystemTime {
         due.tick + self.allowed_lateness(due)
+    }
+
+    /// Returns how long a retry waits under the lock before it rereads the mark. After an outage,
+    /// the previous attempt may have succeeded, and its host may be about to store that.
+    pub(super) fn mark_grace(&self, due: Due) -> Duration {
+        (self.allowed_lateness(due) / 32).min(MAX_MARK_GRACE)
+    }
+
+    /// Returns the latest attempt, unless a broken clock has recorded it.
+    pub(super) fn latest_attempt(&self, now: SystemTime) -> Option<RunAttempt> {
+        let attempt = self.newest?.attempt;
+        attempt.filter(|attempt| is_plausible(attempt.tick, now))
+    }
+
+    /// Returns `true` if this tick or a later one has been attempted, but hasn't succeeded.
+    pub(super) fn is_unfinished(&self, due: Due, now: SystemTime) -> bool {
+        let attempted = self.latest_attempt(now).map(|attempt| attempt.tick);
+        attempted >= Some(due.tick) && attempted > self.success.map(|success| success.tick)
+    }
+
+    pub(super) const fn newest(&self) -> Option<ScheduleRecord> {
+        self.newest
+    }
+
+    pub(super) const fn succeeded_at(&self) -> Option<SystemTime> {
+        self.succeeded_at
     }
 
     pub(super) const fn is_adopted(&self) -> bool {
@@ -218,7 +265,7 @@ impl Planner {
         self.success = Some(success);
     }
 
-    fn adopted_at(&self) -> SystemTime {
+    pub(super) fn adopted_at(&self) -> SystemTime {
         let own = self.started_at - self.backdate;
         self.recorded_adoption.map_or(own, |time| time.min(own))
     }
@@ -241,12 +288,6 @@ impl Planner {
     }
 }
 
-fn latest_attempt(stored: Option<ScheduleRecord>, now: SystemTime) -> Option<RunAttempt> {
-    stored?
-        .attempt
-        .filter(|attempt| is_plausible(attempt.tick, now))
-}
-
 /// Returns `false` for a time that must have been recorded by a broken clock. Honoring it would
 /// stop the schedule until then.
 fn is_plausible(time: SystemTime, now: SystemTime) -> bool {
@@ -254,5 +295,7 @@ fn is_plausible(time: SystemTime, now: SystemTime) -> bool {
 }
 
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
+
+const MAX_MARK_GRACE: Duration = Duration::from_secs(3);
 
 const DAY: Duration = Duration::from_secs(24 * 3600);

@@ -8,21 +8,23 @@ use crate::types::{ConfigError, Owner};
 
 /// What the hosts of a schedule share. Of two records, the greater one is newer.
 ///
-/// It's stored as an owner label of comma-separated fields: `v1`, followed by the fields of this
-/// struct in order. Times are in milliseconds since the Unix epoch, the ID is in hexadecimal, and
-/// the fields of a missing attempt or success are empty.
+/// It's stored as an owner label of comma-separated fields: `v1`, the revision, the ID, the
+/// adoption, the attempt and the success. Times are in milliseconds since the Unix epoch, the ID is
+/// in hexadecimal, and the fields of a missing attempt or success are empty. Readers ignore any
+/// further fields, so that a later release can add some.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ScheduleRecord {
-    /// Increases with every write. It follows the writer's clock, so that a record outranks those
-    /// that its writer couldn't see, such as one on a node that was down while the others lost
-    /// their data.
+    /// Increases with every write. A host uses its latest due tick, plus a millisecond for each
+    /// write since. Counting orders a tick's attempts whatever the hosts' clocks say, and starting
+    /// from the tick outranks older records that the host couldn't see, such as one on a node that
+    /// was down while the others lost their data.
     pub(super) revision: SystemTime,
+    /// The latest attempt. It comes next, so that it outranks an adoption with the same revision.
+    pub attempt: Option<RunAttempt>,
     /// A hash of the cron expression and the time zone.
     pub(super) id: u64,
     /// When that expression and zone were adopted.
     pub adopted_at: SystemTime,
-    /// The latest attempt.
-    pub attempt: Option<RunAttempt>,
     /// The last success.
     pub success: Option<RunSuccess>,
 }
@@ -67,8 +69,8 @@ impl ScheduleRecord {
             _ => return None,
         };
         let success = match *success {
-            ["", ""] => None,
-            [tick, finished_at] => Some(RunSuccess {
+            ["", "", ..] => None,
+            [tick, finished_at, ..] => Some(RunSuccess {
                 tick: parse_time(tick)?,
                 finished_at: parse_time(finished_at)?,
             }),
@@ -100,10 +102,17 @@ impl ScheduleRecord {
         ))
     }
 
-    /// Returns this record with the revision that it needs in order to replace `previous`.
-    pub(super) fn replacing(self, previous: Option<Self>, now: SystemTime) -> Self {
+    /// Returns the tick of the latest attempt, unless it has succeeded.
+    pub(super) fn unfinished_tick(&self) -> Option<SystemTime> {
+        let tick = self.attempt?.tick;
+        (self.success.map(|success| success.tick) != Some(tick)).then_some(tick)
+    }
+
+    /// Returns this record with the revision that it needs in order to replace `previous`, and at
+    /// least `floor`.
+    pub(super) fn replacing(self, previous: Option<Self>, floor: SystemTime) -> Self {
         let next = previous.map(|previous| previous.revision + Duration::from_millis(1));
-        let revision = next.map_or(now, |next| next.max(now));
+        let revision = next.map_or(floor, |next| next.max(floor));
         Self { revision, ..self }
     }
 }
@@ -178,11 +187,19 @@ mod tests {
     }
 
     #[test]
+    fn trailing_fields_are_ignored() {
+        for label in ["v1,1,ab,2,,,,,", "v1,1,ab,2,3000,4,3005,1000,1006"] {
+            let record = ScheduleRecord::from_label(label).unwrap();
+            let longer = format!("{label},later,");
+            assert_eq!(ScheduleRecord::from_label(&longer), Some(record));
+        }
+    }
+
+    #[test]
     fn unknown_formats_are_rejected() {
         for label in [
             "v2,1,ab,2,,,,,",
             "v1,1,ab,2,,,,",
-            "v1,1,ab,2,,,,,,",
             "v1,1,ab,2,3000,,3005,,",
             "v1,1,ab,999999999999999999,,,,,",
             "host-1",

@@ -23,10 +23,7 @@ use crate::{
     events::EventKind,
     held::{Guard, LockHandle},
     outcome::Error,
-    recipes::{
-        jobs::{Mark, acquire_unless_done, invocation::Invocation},
-        leader::log_error,
-    },
+    recipes::jobs::{Job, Mark, acquire_unless_done, invocation::Invocation},
     types::Moment,
 };
 
@@ -36,12 +33,26 @@ pub struct Scheduler {
     context: Context,
     planner: Planner,
     started: Moment,
+    /// Whether it was this process that put the expression and the zone in the record.
+    has_adopted: bool,
+}
+
+/// Why a single call has made no attempt.
+#[derive(Clone, Copy, Debug)]
+pub struct Skipped {
+    /// The rule that applies.
+    pub reason: Skip,
+    /// Whether the latest tick has failed or may still be running.
+    pub is_unfinished: bool,
+    /// The schedule's first tick, if this call has adopted it too late for the latest due one.
+    pub first_tick: Option<SystemTime>,
 }
 
 /// An attempt that has been recorded, and that its host must pass to [`Scheduler::finish`].
 #[derive(Debug)]
 pub struct Run {
-    tick: SystemTime,
+    attempt: RunAttempt,
+    date: String,
     mark: Mark,
 }
 
@@ -73,6 +84,9 @@ enum NoRun {
 }
 
 impl Scheduler {
+    /// How long after a tick a single call still counts as the one that was made for it.
+    pub const ON_TIME: Duration = Duration::from_secs(60);
+
     /// Validates the settings. If the record lacks the schedule, it's adopted as of `backdate` ago.
     pub(super) fn new<G>(schedule: &Schedule<G>, backdate: Duration) -> Result<Self, Error> {
         let context = Context::new(schedule)?;
@@ -80,6 +94,7 @@ impl Scheduler {
         let scheduler = Self {
             planner: Planner::new(id, schedule.limits, context.now(), backdate),
             started: context.nodes().now(),
+            has_adopted: false,
             context,
         };
         scheduler.emit(EventKind::JobCreated);
@@ -98,7 +113,7 @@ impl Scheduler {
         let mut failing_tick = None;
         loop {
             let due = self.context.due()?;
-            let resume_at = match self.step(due, signal).await {
+            let resume_at = match self.step(&self.context.job(due), due, signal).await {
                 Ok(run) => return Ok(Some(run)),
                 Err(NoRun::Shutdown) => return Ok(None),
                 Err(NoRun::Skip(Skip::Busy)) => continue,
@@ -109,7 +124,7 @@ impl Scheduler {
                 }
                 Err(NoRun::Skip(_)) => due.next,
                 Err(NoRun::Error(error)) if is_permanent(&error) && !self.planner.is_adopted() => {
-                    log_exit(&error);
+                    log_exit(&self.context.lock, &error);
                     return Err(error);
                 }
                 Err(NoRun::Error(error)) => {
@@ -123,7 +138,7 @@ impl Scheduler {
                     self.context.now() + ERROR_DELAY
                 }
             };
-            let wait = self.context.wait_until(due, resume_at);
+            let wait = unless(self.context.wait_until(due, resume_at), self.changed(due));
             if unless(&mut *signal, wait).await.is_none() {
                 return Ok(None);
             }
@@ -132,18 +147,33 @@ impl Scheduler {
 
     /// Starts an attempt at the latest due tick, or returns why none is due.
     ///
+    /// Unless the lock has a timeout, only a call right after the tick waits for a running job.
+    /// Later ones just outwait the lock of a dead host, so that frequent calls can't pile up.
+    ///
     /// # Errors
     ///
     /// Fails if retrying can't help, or if an outage outlasts the tick or the lock's timeout.
-    pub async fn due_run(&mut self) -> Result<Result<(Guard, Run), Skip>, Error> {
+    pub async fn due_run(&mut self) -> Result<Result<(Guard, Run), Skipped>, Error> {
         let started = self.context.now();
         let due = self.context.calendar.due(started)?;
-        let timeout = self.context.lock.timeout.unwrap_or(Duration::MAX);
-        let give_up_at = due.next.min(started + timeout.min(due.interval()));
-        loop {
-            match self.step(due, &mut pending::<()>()).await {
+        let timeout = self.context.lock.timeout;
+        let patience = timeout.unwrap_or(Duration::MAX).min(due.interval());
+        let give_up_at = due.next.min(started + patience);
+        let is_late = timeout.is_none() && started > due.tick + Self::ON_TIME;
+        let mut job = self.context.job(due);
+        if is_late {
+            let lock = job.lock_with_defaults();
+            let key_ttl = lock
+                .settings
+                .ttl()
+                .saturating_add(lock.client.settings().grace);
+            job.lock.timeout = Some(key_ttl.saturating_add(BRIEF_WAIT));
+        }
+        let reason = loop {
+            match self.step(&job, due, &mut pending::<()>()).await {
                 Ok(run) => return Ok(Ok(run)),
-                Err(NoRun::Skip(skip)) => return Ok(Err(skip)),
+                Err(NoRun::Skip(reason)) => break reason,
+                Err(NoRun::Error(error)) if is_late && error.is_contended() => break Skip::Busy,
                 Err(NoRun::Error(error))
                     if is_permanent(&error) || self.context.now() + ERROR_DELAY >= give_up_at =>
                 {
@@ -151,7 +181,32 @@ impl Scheduler {
                 }
                 Err(_) => self.context.sleep(ERROR_DELAY).await,
             }
-        }
+        };
+        let is_unfinished = self.planner.is_unfinished(due, self.context.now());
+        let is_passed_over = matches!(reason, Skip::BeforeAdoption | Skip::TooLate);
+        Ok(Err(Skipped {
+            reason,
+            is_unfinished: is_unfinished || reason == Skip::Busy,
+            first_tick: (self.has_adopted && is_passed_over).then_some(due.next),
+        }))
+    }
+
+    /// Briefly tries to write the record back if the nodes have lost it. A process that is about to
+    /// exit may have the only copy.
+    pub async fn restore(&mut self) {
+        let nodes = self.context.nodes();
+        let timeout = nodes.timer(nodes.now().saturating_add(BRIEF_WAIT));
+        let restore = async {
+            while let Ok(due) = self.context.due()
+                && let Err(NoRun::Error(error)) = self
+                    .sync(&self.context.job(due).lock_with_defaults(), due)
+                    .await
+                && !is_permanent(&error)
+            {
+                self.context.sleep(ERROR_DELAY).await;
+            }
+        };
+        unless(timeout, restore).await;
     }
 
     /// Reports how an attempt ended, and stores a success.
@@ -179,52 +234,88 @@ impl Scheduler {
     }
 
     async fn store_success(&mut self, run: Run, guard: &Guard) -> Result<(), Error> {
-        let Run { tick, mark } = run;
+        let tick = run.attempt.tick;
         let finished_at = self.context.now();
         self.planner.on_success(RunSuccess { tick, finished_at });
-        mark.set().await?;
+        run.mark.set().await?;
         // If this fails, the mark still tells the other hosts, and the next step repairs the
         // record.
         let _ = self.repair(guard).await;
         Ok(())
     }
 
+    /// Resolves once the stored record or the time zone's rules have changed. Each poll is a single
+    /// request, and an outage is left for the next tick to report.
+    async fn changed(&self, due: Due) {
+        loop {
+            self.context.sleep(self.context.poll_interval).await;
+            let is_changed = |stored| stored != self.planner.newest();
+            if self.context.due() != Ok(due)
+                || self.context.store.peek().await.is_ok_and(is_changed)
+            {
+                return;
+            }
+        }
+    }
+
     /// Starts an attempt at the tick if one is due.
     async fn step(
         &mut self,
+        job: &Job,
         due: Due,
         signal: &mut (impl Future + Unpin),
     ) -> Result<(Guard, Run), NoRun> {
-        let claim = unless(signal, Box::pin(self.claim(due))).await;
+        let claim = unless(signal, Box::pin(self.claim(job, due))).await;
         // A recorded attempt counts, so the signal must not come between the record and the job.
         Ok(self.start(due, claim.ok_or(NoRun::Shutdown)??).await?)
     }
 
     /// Waits for the job's lock, and checks that an attempt is due.
-    async fn claim(&mut self, due: Due) -> Result<Claim, NoRun> {
-        let job = self.context.job(due);
+    async fn claim(&mut self, job: &Job, due: Due) -> Result<Claim, NoRun> {
         let lock = job.lock_with_defaults();
-        let (guard, mark) = loop {
-            let stored = self.sync(&lock, due).await?;
-            self.planner.check_tick(stored, due, self.context.now())?;
+        loop {
+            self.sync(&lock, due).await?;
+            self.planner.check_tick(due, self.context.now())?;
 
             let mark = Mark::new(&lock, &job.identity).map_err(Error::from)?;
-            let spec = lock.spec().map_err(Error::from)?;
-            let acquisition = lock.clone().retry(mark.retry).acquisition(spec);
+            // Each of these has the lock's whole timeout. They go ahead of other schedules' first
+            // reads, so that some ticks still start when the nodes can't serve them all.
+            let acquisition = || {
+                let lock = lock.clone().retry(mark.retry);
+                Ok::<_, Error>(lock.acquisition(lock.spec()?).next_step())
+            };
             let too_late = self.context.wait_until(due, self.planner.deadline(due));
-            let acquired = unless(too_late, acquire_unless_done(&acquisition, &mark)).await;
+            let acquired = unless(too_late, acquire_unless_done(&acquisition()?, &mark)).await;
             if let Some(guard) = acquired.ok_or(Skip::Busy)?? {
-                break (guard, mark);
+                let snapshot = self.context.store.read().await?;
+                self.observe(snapshot.record);
+                let now = self.context.now();
+                let is_retry = self.planner.is_unfinished(due, now)
+                    && self.planner.next_attempt(due, now).is_ok();
+                if is_retry {
+                    self.context.sleep(self.planner.mark_grace(due)).await;
+                }
+                if !is_retry || !mark.read(&acquisition()?).await? {
+                    return self.decide(guard, mark, snapshot, due).await;
+                }
+                guard.release().await;
             }
             // Only the record says when the job finished, so assume the earliest possible time.
             let tick = due.tick;
             let finished_at = tick;
             self.planner.on_success(RunSuccess { tick, finished_at });
-        };
-        let snapshot = self.context.store.read().await?;
-        let now = self.context.now();
-        self.observe(snapshot.record);
-        match self.planner.next_attempt(snapshot.record, due, now) {
+        }
+    }
+
+    /// Claims the attempt that is due now, or releases the lock.
+    async fn decide(
+        &self,
+        guard: Guard,
+        mark: Mark,
+        snapshot: Snapshot,
+        due: Due,
+    ) -> Result<Claim, NoRun> {
+        match self.planner.next_attempt(due, self.context.now()) {
             Ok(attempt) => Ok(Claim {
                 guard,
                 mark,
@@ -246,9 +337,14 @@ impl Scheduler {
             snapshot,
             attempt,
         } = claim;
-        let abandoned = self.planner.abandoned(snapshot.record, due);
+        let abandoned = self.planner.abandoned(due);
         let record = self.planner.record(Some(attempt));
-        self.write(&guard, snapshot, record).await?;
+        let time_left = self
+            .planner
+            .deadline(due)
+            .duration_since(self.context.now());
+        let patience = time_left.unwrap_or_default().min(guard.remaining());
+        self.write(&guard, snapshot, record, patience).await?;
         // If its host was killed, nothing else has logged that.
         if let Some(tick) = abandoned {
             self.warn(
@@ -257,24 +353,28 @@ impl Scheduler {
                 None,
             );
         }
-        let tick = due.tick;
-        let mut invocation = Invocation::new(
-            self.context.nodes(),
-            &self.context.name,
-            Some(&format_tick(tick)),
-        );
+        let tick = format_tick(due.tick);
+        let mut invocation = Invocation::new(self.context.nodes(), &self.context.name, Some(&tick));
         invocation.attempt = Some(attempt.number);
         mark.invocation = Some(invocation.start());
-        Ok((guard, Run { tick, mark }))
+        let date = self.context.calendar.date(due.tick);
+        Ok((
+            guard,
+            Run {
+                attempt,
+                date,
+                mark,
+            },
+        ))
     }
 
     /// Reads the record, reports on it, and adds anything that it lacks.
-    async fn sync(&mut self, lock: &Lock, due: Due) -> Result<Option<ScheduleRecord>, NoRun> {
+    async fn sync(&mut self, lock: &Lock, due: Due) -> Result<(), NoRun> {
         let stored = self.context.store.peek().await?;
         self.observe(stored);
-        self.report(stored, due);
+        self.report(due);
         let Some(repaired) = self.planner.repair(stored, due, self.context.now()) else {
-            return Ok(stored);
+            return Ok(());
         };
         // A mere renewal isn't worth waiting for, since the tick can no longer start.
         let guard = if stored == Some(repaired) {
@@ -283,26 +383,23 @@ impl Scheduler {
             let acquired = unless(self.context.wait_until(due, due.next), lock.acquire()).await;
             Some(acquired.ok_or(Skip::Busy)??)
         };
-        let Some(guard) = guard else {
-            return Ok(stored);
-        };
-        let stored = self.repair(&guard).await?;
-        guard.release().await;
-        Ok(stored)
+        if let Some(guard) = guard {
+            self.repair(&guard).await?;
+            guard.release().await;
+        }
+        Ok(())
     }
 
-    /// Brings the record up to date if necessary, and returns it.
-    async fn repair(&mut self, guard: &Guard) -> Result<Option<ScheduleRecord>, Error> {
+    /// Brings the record up to date if necessary.
+    async fn repair(&mut self, guard: &Guard) -> Result<(), Error> {
         let snapshot = self.context.store.read().await?;
         let now = self.context.now();
         let due = self.context.calendar.due(now)?;
         self.observe(snapshot.record);
-        let Some(record) = self.planner.repair(snapshot.record, due, now) else {
-            return Ok(snapshot.record);
-        };
-        self.write(guard, snapshot, record).await?;
-        self.observe(Some(record));
-        Ok(Some(record))
+        match self.planner.repair(snapshot.record, due, now) {
+            Some(record) => self.write(guard, snapshot, record, Duration::ZERO).await,
+            None => Ok(()),
+        }
     }
 
     async fn write(
@@ -310,14 +407,23 @@ impl Scheduler {
         guard: &Guard,
         snapshot: Snapshot,
         record: ScheduleRecord,
+        patience: Duration,
     ) -> Result<(), Error> {
-        guard.check()?;
-        let now = self.context.now();
-        let ttl = self.context.record_ttl(self.context.calendar.due(now)?);
-        let is_changed = snapshot.record.is_some_and(|stored| stored.id != record.id);
-        self.context.store.write(snapshot, record, now, ttl).await?;
-        if is_changed {
-            self.emit(EventKind::ScheduleChanged);
+        let due = self.context.due()?;
+        let previous = self.planner.newest();
+        let record = record.replacing(previous, due.tick);
+        let ttl = self.context.record_ttl(due);
+        let write = self
+            .context
+            .store
+            .write(guard, snapshot, record, ttl, patience);
+        let written = write.await?;
+        self.observe(Some(written));
+        if previous.map(|previous| previous.id) != Some(written.id) {
+            self.has_adopted = true;
+            if previous.is_some() {
+                self.emit(EventKind::ScheduleChanged);
+            }
         }
         Ok(())
     }
@@ -328,13 +434,12 @@ impl Scheduler {
     }
 
     /// Tells observers about the last success and any missed ticks.
-    fn report(&mut self, stored: Option<ScheduleRecord>, due: Due) {
-        let known = self.planner.record(None);
+    fn report(&mut self, due: Due) {
         self.emit(EventKind::ScheduleRead {
-            last_success: known.success.map(|success| success.finished_at),
-            adopted_at: known.adopted_at,
+            last_success: self.planner.succeeded_at(),
+            adopted_at: self.planner.adopted_at(),
         });
-        let (after, before) = self.planner.take_missed(stored, due, self.context.now());
+        let (after, before) = self.planner.take_missed(due, self.context.now());
         let ticks = self
             .context
             .calendar
@@ -368,7 +473,7 @@ impl Scheduler {
 impl Run {
     /// Returns the job's argument. `guard` must have a fencing token if `G` is a `FencedGuard`.
     pub fn tick<G>(&self, guard: &Guard) -> Tick<G> {
-        Tick::new(self.tick, LockHandle::new(guard))
+        Tick::new(self.attempt, self.date.clone(), LockHandle::new(guard))
     }
 
     /// Returns the mark that tells other hosts that the tick is done.
@@ -387,14 +492,23 @@ async fn unless<T>(stop: impl Future, future: impl Future<Output = T>) -> Option
 
 /// Logs the error that ends a schedule, since applications often spawn one and never check its
 /// result.
-pub(super) fn log_exit(error: &Error) {
-    log_error("a schedule failed to start", error);
+pub(super) fn log_exit(lock: &Lock, error: &Error) {
+    // If the name is invalid, the error says so.
+    let resources = lock.resources().ok();
+    let resource = resources
+        .as_ref()
+        .map(|it| tracing::field::debug(it.first()));
+    let log = || tracing::warn!(target: "redlocks", resource, %error, "a schedule failed to start");
+    let _ = catch_unwind(AssertUnwindSafe(log));
 }
 
 /// Returns `true` if only a person can fix the error.
 fn is_permanent(error: &Error) -> bool {
     !error.is_transient() && !matches!(error, Error::Lost { .. } | Error::WindowElapsed { .. })
 }
+
+/// How long a single call waits for anything but a running job.
+const BRIEF_WAIT: Duration = Duration::from_secs(10);
 
 const ERROR_DELAY: Duration = Duration::from_secs(1);
 

@@ -5,17 +5,14 @@
 //! record. Both steps of the replacement are conditional, so a writer whose snapshot is out of date
 //! changes nothing.
 
-use std::{
-    collections::VecDeque,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt, future::ready, stream::FuturesUnordered};
 
 use super::record::ScheduleRecord;
 use crate::{
-    fanout::{CallResult, LockId, Nodes, SLOW_NODE_TIMEOUT, read_responsive},
+    fanout::{CallResult, LockId, Nodes, Priority, SLOW_NODE_TIMEOUT, read_responsive},
+    held::Guard,
     node::Operation,
     outcome::{Action, Error, Report},
     rules::{NodeSet, Responses},
@@ -28,29 +25,20 @@ pub(super) struct Store {
     #[debug(skip)]
     nodes: Arc<Nodes>,
     keys: ResourceSet,
-    failed: FailedWrites,
 }
-
-/// The writes that have failed since the last successful one, each with the record that it was
-/// meant to replace. Only this process knows that their attempts never started.
-#[derive(Debug, Default)]
-struct FailedWrites(VecDeque<(Token, Option<ScheduleRecord>)>);
 
 /// The result of reading the record from a majority.
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
-    /// The newest record on any node that responded, as if this process's failed writes hadn't
-    /// happened.
+    /// The newest record on any node that responded.
     pub(super) record: Option<ScheduleRecord>,
-    /// The newest record including those writes, which the next write has to outrank.
-    newest: Option<ScheduleRecord>,
     /// How much longer its node keeps that one.
     pub(super) remaining: Option<Duration>,
     older_keys: Vec<OlderKey>,
 }
 
 /// The key that the next write replaces on one node.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct OlderKey {
     node: usize,
     resource: Resource,
@@ -68,39 +56,56 @@ impl Store {
         Ok(Self {
             nodes: Arc::clone(nodes),
             keys: ResourceSet::try_new(keys)?,
-            failed: FailedWrites::default(),
         })
     }
 
     /// Reads the record from the first majority to respond.
     pub(super) async fn peek(&self) -> Result<Option<ScheduleRecord>, Error> {
-        Ok(self.read_within(Duration::ZERO).await?.record)
+        let snapshot = self.read_within(Duration::ZERO, Priority::Normal).await?;
+        Ok(snapshot.record)
     }
 
     /// Reads the record from every responsive node, in preparation for a write.
     pub(super) async fn read(&self) -> Result<Snapshot, Error> {
-        self.read_within(SLOW_NODE_TIMEOUT).await
+        self.read_within(SLOW_NODE_TIMEOUT, Priority::NextStep)
+            .await
     }
 
-    /// Replaces the record in `snapshot` on a majority. The caller must hold the job's lock.
+    /// Replaces the record in `snapshot` on a majority, and returns it as readers will see it.
     ///
     /// A write that fails isn't taken back, since another writer may already have deleted the
-    /// record before it. Other processes may therefore count an attempt that never started.
+    /// record before it. The lock's next holder would count an attempt that never started, so the
+    /// write is retried for up to `patience` while `guard` holds the job's lock.
     pub(super) async fn write(
-        &mut self,
+        &self,
+        guard: &Guard,
         snapshot: Snapshot,
         record: ScheduleRecord,
-        now: SystemTime,
         ttl: Duration,
-    ) -> Result<(), Error> {
+        patience: Duration,
+    ) -> Result<ScheduleRecord, Error> {
         let nodes = &self.nodes;
-        let label = record.replacing(snapshot.newest, now).to_label()?;
-        let token = nodes.random_token(Some(&label))?;
+        let token = nodes.random_token(Some(&record.to_label()?))?;
         let ttl = Ttl::try_new(ttl)?;
+        let give_up_at = nodes.now().saturating_add(patience);
+        loop {
+            guard.check()?;
+            let Err(error) = self.try_write(&snapshot, &token, ttl).await else {
+                return Ok(decode(self.keys.first(), &token)?);
+            };
+            let retry_at = nodes.now().saturating_add(RETRY_DELAY);
+            if !error.is_transient() || retry_at >= give_up_at {
+                return Err(error);
+            }
+            nodes.timer(retry_at).await;
+        }
+    }
+
+    async fn try_write(&self, snapshot: &Snapshot, token: &Token, ttl: Ttl) -> Result<(), Error> {
+        let nodes = &self.nodes;
         nodes.connect_to_acquire().await;
-        let replace = |key: OlderKey| key.replace(Arc::clone(nodes), token.clone(), ttl);
-        let mut writes: FuturesUnordered<_> =
-            snapshot.older_keys.into_iter().map(replace).collect();
+        let replace = |key: &OlderKey| key.clone().replace(Arc::clone(nodes), token.clone(), ttl);
+        let mut writes: FuturesUnordered<_> = snapshot.older_keys.iter().map(replace).collect();
         let mut responses = Responses::new(nodes.quorum);
         let mut errors = Vec::new();
         while let Some(call) = writes.next().await {
@@ -111,20 +116,28 @@ impl Store {
             if responses.granted().len() >= nodes.quorum.majority() {
                 // Let the slower nodes finish in the background.
                 nodes.background.spawn(writes.for_each(|_| ready(())));
-                self.failed = FailedWrites::default();
                 return Ok(());
             }
         }
-        self.failed.push(token, snapshot.record);
         responses.time_out();
         let report = Report::new(&nodes.labels, Action::Acquire, &self.keys, responses)
             .with_errors(errors, nodes.node_timeout(ttl));
         Err(Error::Unavailable(Box::new(report)))
     }
 
-    async fn read_within(&self, slow_node_timeout: Duration) -> Result<Snapshot, Error> {
+    async fn read_within(
+        &self,
+        slow_node_timeout: Duration,
+        priority: Priority,
+    ) -> Result<Snapshot, Error> {
         let keys = self.keys.clone();
-        let read = read_responsive(&self.nodes, keys, NodeSet::EMPTY, slow_node_timeout);
+        let read = read_responsive(
+            &self.nodes,
+            keys,
+            NodeSet::EMPTY,
+            slow_node_timeout,
+            priority,
+        );
         let responses = read.await?;
         self.nodes.check_servers()?;
         let mut snapshot = Snapshot::default();
@@ -136,11 +149,10 @@ impl Store {
                     continue;
                 };
                 let record = Some(decode(resource, &token)?);
-                if record > snapshot.newest {
-                    snapshot.newest = record;
+                if record > snapshot.record {
+                    snapshot.record = record;
                     snapshot.remaining = remaining;
                 }
-                snapshot.record = snapshot.record.max(self.failed.undo(&token, record));
                 keys.push((record, resource, Some(token)));
             }
             let older = keys.into_iter().min().map(|(_, resource, token)| OlderKey {
@@ -151,23 +163,6 @@ impl Store {
             snapshot.older_keys.extend(older);
         }
         Ok(snapshot)
-    }
-}
-
-impl FailedWrites {
-    /// Bounds the memory used while writes keep failing. If a forgotten write has reached a node,
-    /// its attempt counts, as it does for every other process.
-    const CAPACITY: usize = 1000;
-
-    fn push(&mut self, token: Token, previous: Option<ScheduleRecord>) {
-        self.0.push_front((token, previous));
-        self.0.truncate(Self::CAPACITY);
-    }
-
-    /// Returns the previous record if `token` belongs to a failed write, and `record` otherwise.
-    fn undo(&self, token: &Token, record: Option<ScheduleRecord>) -> Option<ScheduleRecord> {
-        let failed = self.0.iter().find(|(failed, _)| failed == token);
-        failed.map_or(record, |(_, previous)| *previous)
     }
 }
 
@@ -199,21 +194,4 @@ fn decode(key: &Resource, token: &Token) -> Result<ScheduleRecord, ConfigError> 
     })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_latest_failed_writes_are_remembered() {
-        let record = ScheduleRecord::from_label("v1,1,00000000000000ab,2,3000,1,3005,,");
-        assert!(record.is_some());
-        let token = |index: usize| Token::try_from_bytes(format!("token-{index}")).unwrap();
-        let mut failed = FailedWrites::default();
-        for index in 0..=FailedWrites::CAPACITY {
-            failed.push(token(index), None);
-        }
-        assert_eq!(failed.undo(&token(0), record), record);
-        assert_eq!(failed.undo(&token(1), record), None);
-        assert_eq!(failed.undo(&token(FailedWrites::CAPACITY), record), None);
-    }
-}
+const RETRY_DELAY: Duration = Duration::from_millis(250);

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::SystemTime};
 
-use super::calendar::format_tick;
+use super::{calendar::format_tick, record::RunAttempt};
 use crate::{
     client::Sealed,
     held::{Guard, LockHandle},
@@ -19,14 +19,18 @@ use crate::{
 #[debug("Tick({self}, {handle:?})")]
 pub struct Tick<G = Guard> {
     scheduled_at: SystemTime,
+    date: String,
+    attempt: u32,
     #[deref]
     handle: LockHandle<G>,
 }
 
 impl<G> Tick<G> {
-    pub(super) const fn new(scheduled_at: SystemTime, handle: LockHandle<G>) -> Self {
+    pub(super) const fn new(attempt: RunAttempt, date: String, handle: LockHandle<G>) -> Self {
         Self {
-            scheduled_at,
+            scheduled_at: attempt.tick,
+            date,
+            attempt: attempt.number,
             handle,
         }
     }
@@ -37,6 +41,22 @@ impl<G> Tick<G> {
     /// catch-up can start much later.
     pub const fn scheduled_at(&self) -> SystemTime {
         self.scheduled_at
+    }
+
+    /// Returns the date of the scheduled time in the schedule's
+    /// [time zone](super::Schedule::time_zone), such as `2027-02-01`.
+    ///
+    /// The date in UTC can differ: at midnight on February 1 in Berlin, it's still January 31 in UTC.
+    pub fn date(&self) -> &str {
+        &self.date
+    }
+
+    /// Returns the number of this attempt across all processes, starting at 1.
+    ///
+    /// The count starts over when an operator grants the tick fresh attempts, so 1 doesn't prove
+    /// that the job has never run for this tick.
+    pub const fn attempt(&self) -> u32 {
+        self.attempt
     }
 }
 
@@ -49,7 +69,11 @@ impl<G> fmt::Display for Tick<G> {
 // Deriving this would require `G: Clone`, which guards don't implement.
 impl<G> Clone for Tick<G> {
     fn clone(&self) -> Self {
-        Self::new(self.scheduled_at, self.handle.clone())
+        Self {
+            date: self.date.clone(),
+            handle: self.handle.clone(),
+            ..*self
+        }
     }
 }
 
