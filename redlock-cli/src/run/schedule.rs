@@ -1,15 +1,8 @@
 //! `run --schedule`, which makes at most one attempt at a schedule's latest due tick.
 
-use std::{
-    io::{self, IsTerminal},
-    time::Duration,
-};
+use std::io::{self, IsTerminal};
 
-use jiff::{
-    Timestamp,
-    tz::{Offset, TimeZone},
-};
-use redlock_core::{RunOutcome, Scheduler, Skip};
+use redlock_core::{Run as Attempt, RunOutcome, Scheduler, Skip, Skipped};
 use redlocks::{Guard, Lock, Redlock, runtime::Runtime};
 
 use super::{RunCommand, release_after_success};
@@ -30,12 +23,26 @@ impl RunCommand<'_> {
         let due = self.unless_stopped(scheduler.due_run()).await?;
         let (guard, run) = match due.map_err(|error| Outcome::from(error).for_run())? {
             Ok(attempt) => attempt,
-            Err(skip) => return Ok(skipped(skip)),
+            Err(skipped) => return Ok(skip(&self.args.name, skipped)),
         };
-        let tick = run.tick::<Guard>(&guard).to_string();
+        let result = self.attempt(&mut scheduler, guard, run).await;
+        if result.is_err() {
+            // If a restart took the lock, it took the record too, and later calls would skip the tick.
+            let _ = self.unless_stopped(scheduler.restore()).await;
+        }
+        result
+    }
+
+    async fn attempt(
+        &mut self,
+        scheduler: &mut Scheduler,
+        guard: Guard,
+        run: Attempt,
+    ) -> Result<Outcome, Outcome> {
+        let tick = run.tick::<Guard>(&guard);
         self.tick = Some(tick.clone());
         let (guard, outcome) = self.execute(guard, Some(run.mark())).await?;
-        let outcome = outcome.detail("tick", tick);
+        let outcome = outcome.detail("tick", tick.to_string());
         if outcome.exit_code != ExitCode::SUCCESS {
             return self.release(guard, self.runtime.now(), outcome).await;
         }
@@ -47,9 +54,8 @@ impl RunCommand<'_> {
 
 fn scheduler(redlock: &Redlock, args: &Run, expression: &str) -> Result<Scheduler, Outcome> {
     let mut schedule = redlock.schedule(&args.name, expression);
-    match &args.time_zone {
-        Some(zone) => schedule = schedule.time_zone(zone),
-        None => check_host_uses_utc()?,
+    if let Some(zone) = &args.time_zone {
+        schedule = schedule.time_zone(zone);
     }
     if let Some(lateness) = args.start_within {
         schedule = schedule.start_within(lateness);
@@ -63,28 +69,15 @@ fn scheduler(redlock: &Redlock, args: &Run, expression: &str) -> Result<Schedule
     if args.fencing {
         schedule = schedule.configure_lock(|lock| Lock::from(lock.fenced()));
     }
-    schedule.scheduler(BACKDATE).map_err(Outcome::usage)
+    // Cron starts this process just after the tick, which must still count on the first call.
+    schedule
+        .scheduler(Scheduler::ON_TIME)
+        .map_err(Outcome::usage)
 }
 
-/// Fails unless cron, which uses local time, agrees with a schedule in UTC all year.
-fn check_host_uses_utc() -> Result<(), Outcome> {
-    let now = Timestamp::now();
-    let problem = match TimeZone::try_system() {
-        Ok(zone) if zone.to_offset(now) == Offset::UTC && zone.following(now).next().is_none() => {
-            return Ok(());
-        }
-        Ok(zone) => format!("is {}", zone.iana_name().unwrap_or("not UTC")),
-        Err(_) => "is unknown".to_owned(),
-    };
-    Err(Outcome::usage(format!(
-        "this host's time zone {problem}, so --schedule requires --time-zone: use the same IANA \
-         name on every host, such as UTC or Europe/Berlin"
-    )))
-}
-
-fn skipped(skip: Skip) -> Outcome {
+fn skip(name: &str, skipped: Skipped) -> Outcome {
     let retry;
-    let (reason, explanation) = match skip {
+    let (reason, explanation) = match skipped.reason {
         Skip::Done => ("done", "the latest tick has succeeded"),
         Skip::Superseded => ("superseded", "a later tick has started"),
         Skip::BeforeAdoption => (
@@ -92,7 +85,7 @@ fn skipped(skip: Skip) -> Outcome {
             "the schedule is new or has changed, so it starts with its next tick",
         ),
         Skip::TooLate => ("too_late", "it is too late to start the latest tick"),
-        Skip::Busy => ("busy", "the lock was held until it was too late to start"),
+        Skip::Busy => ("busy", "another process holds the job's lock"),
         Skip::Exhausted => (
             "exhausted",
             "the latest tick has used up its attempts: use `redlock reset --attempts` to allow more",
@@ -102,13 +95,24 @@ fn skipped(skip: Skip) -> Outcome {
             ("backoff", &*retry)
         }
     };
-    let outcome = Outcome::new(ExitCode::SUCCESS, "skipped").detail("reason", reason);
+    // Kubernetes and systemd would take a zero for the success of their retry.
+    let exit_code = if skipped.is_unfinished {
+        ExitCode::NOT_HELD
+    } else {
+        ExitCode::SUCCESS
+    };
+    let outcome = Outcome::new(exit_code, "skipped").for_run();
+    let outcome = outcome.detail("reason", reason);
+    if let Some(tick) = skipped.first_tick {
+        return outcome.message(format!(
+            "skipped: the servers had no record of this schedule for {name:?}, so its first tick \
+             is {}",
+            format_time(tick)
+        ));
+    }
     // Most calls from cron are skipped, and cron emails any output.
     if io::stderr().is_terminal() {
         return outcome.message(format!("skipped: {explanation}"));
     }
     outcome
 }
-
-/// Cron starts this process just after the tick, which must still count on the first call.
-const BACKDATE: Duration = Duration::from_secs(60);

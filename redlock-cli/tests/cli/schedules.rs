@@ -1,7 +1,12 @@
 //! Verifies `run --schedule`, and how `status`, `list` and `reset` treat a schedule, using real
 //! Redis servers and a fake wall clock in the CLI process.
 
-use std::path::PathBuf;
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    path::PathBuf,
+    process::{Command, Stdio},
+};
 
 use serde_json::json;
 
@@ -38,7 +43,8 @@ fn hourly_line_runs_daily_job_once_and_quietly() {
         // The record has to suffice, however long marks last.
         cron.delete("*:done:*");
     }
-    assert_eq!(output, "2027-01-09T02:00:00Z\n2027-01-10T02:00:00Z\n");
+    let ticks = "2027-01-09T02:00:00Z\n2027-01-10T02:00:00Z\n";
+    assert_eq!(output, adoption_notice("2027-01-09T02:00:00Z") + ticks);
 }
 
 #[test]
@@ -54,7 +60,8 @@ fn data_loss_does_not_bill_twice() {
     let cron = Cron::start();
     assert_eq!(cron.call(0, 0), FIRST_TICK);
     cron.delete("*");
-    assert_eq!(cron.call(HOUR, 0) + &cron.call(2 * HOUR, 0), "");
+    assert_eq!(cron.call(HOUR, 0), adoption_notice("2027-01-10T02:00:00Z"));
+    assert_eq!(cron.call(2 * HOUR, 0), "");
     assert_eq!(cron.call(24 * HOUR, 0), "2027-01-10T02:00:00Z\n");
 }
 
@@ -69,38 +76,107 @@ fn late_call_catches_up_and_reports_missed_ticks() {
 }
 
 #[test]
-fn json_says_why_call_was_skipped() {
-    let cron = Cron::start();
-    let reason = |time, options: &[&str]| {
-        let args = [&RUN[..], options, &["--json", "--", "false"]].concat();
-        let output = cron.at(TICK + time, &args);
-        let json: serde_json::Value = serde_json::from_str(&output.stderr).unwrap();
-        json["reason"].clone()
-    };
-    assert_eq!(reason(-HOUR, &[]), "before_adoption");
-    assert_eq!(reason(1, &[]), json!(null));
-    assert_eq!(reason(2, &[]), "backoff");
-    assert_eq!(reason(HOUR, &["--max-attempts=1"]), "exhausted");
-    assert_eq!(reason(HOUR, &["--start-within=10m"]), "too_late");
-    cron.call(HOUR, 0);
-    assert_eq!(reason(2 * HOUR, &[]), "done");
+fn first_call_that_is_late_says_which_tick_comes_first() {
+    let notice = adoption_notice("2027-01-10T02:00:00Z");
+    assert_eq!(Cron::start().call(65, 0), notice);
+    let args = [&RUN[..], &["--start-within=10s", "--", "true"]].concat();
+    assert_eq!(Cron::start().at(TICK + 30, &args).stderr, notice);
 }
 
 #[test]
-fn time_zone_is_required_unless_host_uses_utc() {
-    let cli = TestCli::start();
-    let run = |zone| {
-        let mut command = cli.command(&["run", "a", "--schedule", "@daily", "--", "true"]);
-        CommandOutput::new(command.env("TZ", zone).output().unwrap())
+fn skipped_call_only_succeeds_if_latest_tick_has_not_failed() {
+    let cron = Cron::start();
+    let skip = |time, options: &[&str]| {
+        let args = [&RUN[..], options, &["--json", "--", "false"]].concat();
+        let output = cron.at(TICK + time, &args);
+        let json: serde_json::Value = serde_json::from_str(&output.stderr).unwrap();
+        format!("{} {}", output.code.unwrap(), json["reason"])
     };
-    for zone in ["UTC", "Etc/UTC", "UTC0"] {
-        assert_eq!(run(zone).code, Some(0), "{zone}");
-    }
-    // London uses UTC in winter only.
-    for zone in ["Europe/London", "Asia/Tokyo", "Nowhere/Special"] {
-        let output = run(zone);
-        let is_refused = output.code == Some(2) && output.stderr.contains("requires --time-zone");
-        assert!(is_refused, "{output:?}");
+    assert_eq!(skip(-HOUR, &[]), r#"0 "before_adoption""#);
+    assert_eq!(skip(1, &[]), "1 null");
+    assert_eq!(skip(10, &[]), r#"75 "backoff""#);
+    assert_eq!(skip(HOUR, &["--max-attempts=1"]), r#"75 "exhausted""#);
+    assert_eq!(skip(HOUR, &["--start-within=10m"]), r#"75 "too_late""#);
+    assert_eq!(skip(-10, &[]), r#"75 "superseded""#);
+    assert_eq!(cron.call(10, 0), "", "cron would send an email");
+    cron.call(HOUR, 0);
+    assert_eq!(skip(2 * HOUR, &[]), r#"0 "done""#);
+}
+
+#[test]
+#[ignore = "slow"]
+fn late_call_gives_up_on_running_job_quietly() {
+    let cron = Cron::start();
+    cron.call(0, 0);
+    cron.cli.lock("billing", "10m");
+    let args = [&RUN[..], &["--ttl=3s", "--json", "--", "true"]];
+    let output = cron.at(TICK + 25 * HOUR, &args.concat());
+    let json: serde_json::Value = serde_json::from_str(&output.stderr).unwrap();
+    assert_eq!((output.code, &json["reason"]), (Some(75), &json!("busy")));
+}
+
+#[test]
+fn call_restores_record_that_was_lost_during_its_run() {
+    let cron = Cron::start();
+    let args = [
+        &RUN[..],
+        &["--", "sh", "-c", "echo started; read line; exit 3"],
+    ]
+    .concat();
+    let mut command = cron.command(TICK, &args);
+    let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut call = command.stderr(Stdio::null()).spawn().unwrap();
+    let mut stdout = BufReader::new(call.stdout.take().unwrap());
+    stdout.read_line(&mut String::new()).unwrap();
+    cron.delete("*");
+    // This closes the job's input.
+    assert_eq!(call.wait().unwrap().code(), Some(76));
+    assert_eq!(cron.call(HOUR, 0), FIRST_TICK);
+}
+
+#[test]
+fn date_is_in_time_zone_of_schedule() {
+    let midnight = "2027-01-31T23:00:00Z".parse::<jiff::Timestamp>().unwrap();
+    let line = "run a --schedule=@monthly --time-zone=Europe/Berlin -- printenv REDLOCK_DATE";
+    let args: Vec<_> = line.split(' ').collect();
+    let output = Cron::start().at(midnight.as_second(), &args);
+    assert_eq!(output.stdout, "2027-02-01\n");
+}
+
+#[test]
+fn time_zone_is_required_even_if_host_uses_utc() {
+    let cli = TestCli::start();
+    let mut command = cli.command(&["run", "a", "--schedule", "@daily", "--", "true"]);
+    let output = CommandOutput::new(command.env("TZ", "UTC").output().unwrap());
+    let is_refused = output.code == Some(2) && output.stderr.contains("--time-zone");
+    assert!(is_refused, "{output:?}");
+}
+
+#[test]
+fn older_zone_names_work_if_system_database_lacks_them() {
+    let cron = Cron::start();
+    let database = cron.cli.servers[0].dir().join("zoneinfo");
+    fs::create_dir_all(database.join("Etc")).unwrap();
+    // A version 1 TZif file with no transitions and an offset of zero.
+    let counts = [0, 0, 0, 0, 1, 4].map(u32::to_be_bytes).concat();
+    let rules = [&b"TZif"[..], &[0; 16], &counts, &[0; 6], b"UTC\0"].concat();
+    fs::write(database.join("Etc/UTC"), rules).unwrap();
+    for (zone, first_tick) in [
+        ("US/Eastern", "T05:00:00Z"),
+        ("Asia/Calcutta", "T18:30:00Z"),
+    ] {
+        let args = [
+            "run",
+            zone,
+            "--schedule=@daily",
+            "--time-zone",
+            zone,
+            "--",
+            "true",
+        ];
+        let output = cron.command(TICK, &args).env("TZDIR", &database).output();
+        let output = CommandOutput::new(output.unwrap());
+        assert!(output.stderr.contains(first_tick), "{output:?}");
     }
 }
 
@@ -228,11 +304,15 @@ impl Cron {
         Self { cli, clock }
     }
 
-    fn at(&self, unix_time: i64, args: &[&str]) -> CommandOutput {
+    fn command(&self, unix_time: i64, args: &[&str]) -> Command {
         let mut command = self.cli.command(args);
         command.env("LD_PRELOAD", &self.clock);
-        let output = command.env("FAKE_TIME", unix_time.to_string()).output();
-        CommandOutput::new(output.unwrap())
+        command.env("FAKE_TIME", unix_time.to_string());
+        command
+    }
+
+    fn at(&self, unix_time: i64, args: &[&str]) -> CommandOutput {
+        CommandOutput::new(self.command(unix_time, args).output().unwrap())
     }
 
     /// Calls the daily job `seconds` after [`TICK`], and returns everything that was printed. If
@@ -241,8 +321,12 @@ impl Cron {
         let script = format!("echo $REDLOCK_TICK; exit {code}");
         let args = [&RUN[..], &["--", "sh", "-c", &script]].concat();
         let output = self.at(TICK + seconds, &args);
-        let expected = if output.stdout.is_empty() { 0 } else { code };
-        assert_eq!(output.code, Some(expected), "{output:?}");
+        let expected = if output.stdout.is_empty() {
+            &[0, 75][..]
+        } else {
+            &[code]
+        };
+        assert!(expected.contains(&output.code.unwrap()), "{output:?}");
         output.stdout + &output.stderr
     }
 
@@ -253,6 +337,13 @@ impl Cron {
             }
         }
     }
+}
+
+fn adoption_notice(first_tick: &str) -> String {
+    format!(
+        "redlock: skipped: the servers had no record of this schedule for \"billing\", so its first \
+         tick is {first_tick}\n"
+    )
 }
 
 const RUN: [&str; 4] = ["run", "billing", "--schedule=0 2 * * *", "--time-zone=UTC"];
