@@ -197,9 +197,7 @@ enum KeyRole {
 }
 
 fn classify_key(resource: &Resource) -> (Resource, LockKind, KeyRole) {
-    let job = resource.as_str().split_once(MARK_SEPARATOR);
-    let job = job.and_then(|(job, _)| Resource::new(job).ok());
-    match (resource.as_part(), job) {
+    match (resource.as_part(), resource.mark_job()) {
         (Some((name, Part::Permit(_))), _) => (name, LockKind::Semaphore, KeyRole::Held),
         (Some((name, Part::Gate)), _) => (name, LockKind::Semaphore, KeyRole::Gate),
         (Some((name, Part::Reader(_))), _) => (name, LockKind::RwLock, KeyRole::Held),
@@ -497,6 +495,3 @@ pub(crate) fn pluralize(count: usize, singular: &str, plural: &str) -> String {
 }
 
 const MAX_HANDOFF_DURATION: Duration = Duration::from_secs(2);
-
-/// Separates the name of a scheduled job from the run that a mark belongs to.
-pub(crate) const MARK_SEPARATOR: &str = Part::MARK_SEPARATOR;

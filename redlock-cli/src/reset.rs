@@ -14,7 +14,7 @@ use crate::{
     admin::{inspect_parts, is_name_rejected, redlock},
     args::{Common, Reset},
     outcome::{ExitCode, MAX_MESSAGE_LEN, Outcome, single_line},
-    overview::{MARK_SEPARATOR, for_tick, has_foreign_key},
+    overview::{for_tick, has_foreign_key},
 };
 
 pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outcome> {
@@ -92,7 +92,7 @@ async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, O
             mark.remaining(),
         )
     };
-    let mut marks = redlock.list(format!("{name}{MARK_SEPARATOR}"))?;
+    let mut marks = redlock.list(name.mark_prefix())?;
     let mut newest = None;
     while let Some(mark) = marks
         .try_next()

@@ -1,7 +1,7 @@
 //! `reset --attempts` and `reset --last-run` for a schedule, which change its record.
 
 use redlock_core::{RecordEdit, ScheduleRecord};
-use redlocks::{Guard, Redlock, admin::Part, node::Resource};
+use redlocks::{Guard, Redlock, node::Resource};
 
 use super::{not_held, remove_mark};
 use crate::{
@@ -50,13 +50,7 @@ pub(super) async fn clear_success(redlock: &Redlock, name: &Resource) -> Result<
         }
         // The mark goes first, because a host that finds one puts the success back in the record.
         let tick = format_time(success.tick);
-        let mark = [
-            name.as_str(),
-            Part::MARK_SEPARATOR,
-            Part::TICK_PREFIX,
-            &tick,
-        ];
-        let _ = remove_mark(redlock, mark.concat()).await?;
+        let _ = remove_mark(redlock, name.tick_mark(&tick)).await?;
         Ok(("success", tick))
     })
     .await

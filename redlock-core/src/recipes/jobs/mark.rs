@@ -16,7 +16,7 @@ use crate::{
     node::Operation,
     outcome::{Action, Error, NodeResult, Report, Status},
     rules::{AttemptSchedule, Drift, Renewal, Responses, Retry},
-    types::{ConfigError, KeyState, Moment, Owner, Part, Resource, Token, Ttl},
+    types::{ConfigError, KeyState, Moment, Owner, Resource, Token, Ttl},
 };
 
 /// A handle for marking one run of a scheduled job as done, returned by
@@ -134,14 +134,13 @@ impl Mark {
                 "the window must be at least 1ms: use a longer window or period",
             ));
         }
-        let stem = spec.resources.first().with_suffix(Part::MARK_SEPARATOR);
+        let name = spec.resources.first();
         let (candidates, started, lifetime) = match identity {
             RunIdentity::Tick { tick, .. } => {
                 if !tick.is_empty() {
                     Resource::try_new(tick.as_str())?.check_lockable()?;
                 }
-                let name = stem.with_suffix(&[Part::TICK_PREFIX, tick].concat());
-                (vec![name], None, window.saturating_mul(2))
+                (vec![name.tick_mark(tick)], None, window.saturating_mul(2))
             }
             RunIdentity::Period(period) => {
                 let now = job.runtime().wall_clock().duration_since(UNIX_EPOCH);
@@ -149,8 +148,9 @@ impl Mark {
                 let bucket = started / window.as_millis();
                 let buckets = [bucket, bucket.saturating_sub(1), bucket + 1];
                 let millis = period.as_millis();
-                let name = |bucket| stem.with_suffix(&format!("period:{millis}:{bucket}"));
-                let names = buckets.map(name);
+                let stem = name.mark_prefix();
+                let key = |bucket| stem.with_suffix(&format!("period:{millis}:{bucket}"));
+                let names = buckets.map(key);
                 (names.into(), Some(started), period.saturating_mul(2))
             }
         };
