@@ -71,7 +71,7 @@ async fn lease_shows_holder_and_book_deployment_is_valid() {
     assert!(guard.release().await.is_released());
 
     // The server accepts the book's Deployment, with or without the lines that run the CLI.
-    let [.., deployment, command] = book_manifests()[..] else {
+    let [_, _, _, deployment, command, ..] = book_manifests()[..] else {
         panic!("a manifest is missing from the book");
     };
     let path = format!(

@@ -20,6 +20,8 @@ mod input;
 #[cfg(target_os = "linux")]
 mod jobs;
 mod key_prefix;
+#[cfg(target_os = "linux")]
+mod kubernetes_cron_job;
 mod lock_commands;
 #[cfg(unix)]
 mod lost_lock;

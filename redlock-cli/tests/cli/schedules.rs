@@ -355,7 +355,7 @@ const FIRST_TICK: &str = "2027-01-09T02:00:00Z\n";
 const HOUR: i64 = 3600;
 
 /// An `LD_PRELOAD` library that stops the wall clock at `FAKE_TIME`.
-const FIXED_CLOCK: &str = r#"
+pub(crate) const FIXED_CLOCK: &str = r#"
     #include <stdlib.h>
     #include <sys/syscall.h>
     #include <time.h>

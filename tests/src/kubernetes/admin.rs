@@ -21,7 +21,7 @@ pub struct Admin {
 }
 
 /// Returns the YAML manifests from the book: a ServiceAccount, a Role, a RoleBinding and a
-/// Deployment, followed by the snippet that makes the Deployment use the CLI.
+/// Deployment, followed by the snippet that makes the Deployment use the CLI, and a CronJob.
 #[must_use]
 pub fn book_manifests() -> Vec<&'static str> {
     let blocks = include_str!("../../../docs/kubernetes.md").split("```yaml\n");
