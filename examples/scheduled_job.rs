@@ -1,24 +1,22 @@
-//! Runs a scheduled job only once, even though every host starts it. Run the example twice in the
-//! same hour to see the second run being skipped.
+//! Runs a job every two seconds on one host, however many run this program. Start it in two
+//! terminals, and stop the busy one with Ctrl-C to see the other take over.
 //!
-//! `cargo run --example scheduled_job -- redis://127.0.0.1:6379`
+//! `cargo run --example scheduled_job --features schedule -- redis://127.0.0.1:6379`
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 #[tokio::main]
 async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
-    // Identify the run by its scheduled hour, which is the same on every host.
-    let hour = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs()
-        / 3600;
-    let report = redlock.once("hourly-report", hour, Duration::from_secs(3600));
-    match report.run(async |_| println!("sending the report")).await? {
-        Some(()) => println!("done"),
-        None => println!("another host has sent the report"),
-    }
+    // With six fields, the first one is the second.
+    let schedule = redlock.schedule("report", "*/2 * * * * *");
+    let run = schedule.run_with_shutdown(tokio::signal::ctrl_c(), async |tick| {
+        // A failed attempt is retried, so real work should be idempotent.
+        println!("sending the report for {tick}, attempt {}", tick.attempt());
+    });
+    run.await?;
+
+    redlock.flush(Duration::from_secs(2)).await;
     Ok(())
 }

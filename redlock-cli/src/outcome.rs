@@ -167,9 +167,10 @@ impl From<Error> for Outcome {
         let (exit_code, name) = match cause {
             Error::AttemptRefused(_) => (ExitCode::NOT_HELD, "not_acquired"),
             Error::Lost { .. } => (ExitCode::NOT_HELD, "not_held"),
-            Error::Unavailable(_) | Error::TooSlow(_) | Error::Undecided(_) => {
-                (ExitCode::NO_QUORUM, "no_quorum")
-            }
+            Error::Unavailable(_)
+            | Error::TooSlow(_)
+            | Error::Undecided(_)
+            | Error::MarkNotCleared { .. } => (ExitCode::NO_QUORUM, "no_quorum"),
             Error::Config(_) => (ExitCode::USAGE, "usage"),
             _ => (ExitCode::FAILED, "failed"),
         };

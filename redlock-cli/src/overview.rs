@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use redlock_core::ScheduleRecord;
+use redlock_core::{ScheduleRecord, format_tick};
 use redlocks::{
     admin::{Holder, HumanDuration, KeyState, ListedLock, Part, Status},
     node::Resource,
@@ -42,8 +42,7 @@ pub(crate) struct LockSummary {
     is_stuck: bool,
     waiting: usize,
     last_run: Option<CompletedRun>,
-    /// For a schedule, this takes precedence over `last_run`.
-    record: Option<ScheduleRecord>,
+    pub(crate) record: Option<ScheduleRecord>,
 }
 
 /// A scheduled job's successful run.
@@ -113,15 +112,6 @@ impl StoredKeys {
     fn add(&mut self, resource: &Resource, node: &str, key: NodeKey) {
         let nodes = self.0.entry(resource.clone()).or_default();
         nodes.insert(node.to_owned(), key);
-    }
-
-    /// Returns the newest schedule record among the keys.
-    pub(crate) fn record(&self) -> Option<ScheduleRecord> {
-        let records = self
-            .0
-            .iter()
-            .filter_map(|(key, nodes)| newest_record(key, nodes));
-        records.map(|(_, record)| record).max()
     }
 
     /// Returns the rows, sorted by name.
@@ -239,7 +229,7 @@ impl LockSummary {
     pub(crate) const HEADERS: [&str; 6] =
         ["NAME", "HOLDER", "HELD FOR", "EXPIRES IN", "NODES", "STATE"];
 
-    const fn new(name: Resource, kind: LockKind) -> Self {
+    pub(crate) const fn new(name: Resource, kind: LockKind) -> Self {
         Self {
             name,
             kind,
@@ -317,6 +307,7 @@ impl LockSummary {
     }
 
     fn state(&self) -> String {
+        let last_run = self.last_run(self.holds.first().map(|hold| &hold.holder));
         let held = match self.kind {
             LockKind::Semaphore => Some(format!(
                 "{} held",
@@ -328,7 +319,7 @@ impl LockSummary {
                 Some("no majority".to_owned())
             }
             LockKind::Lock if self.is_held() => Some("held".to_owned()),
-            LockKind::Lock if self.last_run().is_some() && self.waiting == 0 => None,
+            LockKind::Lock if last_run.is_some() && self.waiting == 0 => None,
             LockKind::Computation if self.is_held() => Some("being computed".to_owned()),
             LockKind::Lock | LockKind::Computation => Some("changing hands".to_owned()),
         };
@@ -338,18 +329,15 @@ impl LockSummary {
                 pluralize(self.waiting, "process", "processes")
             )
         });
-        let parts: Vec<_> = [held, waiting, self.last_run()]
-            .into_iter()
-            .flatten()
-            .collect();
+        let parts: Vec<_> = [held, waiting, last_run].into_iter().flatten().collect();
         parts.join(", ")
     }
 
     /// Describes the last successful run, if this is a scheduled job with a recorded run, or a
-    /// schedule's record.
-    pub(crate) fn last_run(&self) -> Option<String> {
-        if let Some(record) = &self.record {
-            return Some(schedule::describe(record));
+    /// schedule's record. `holder` has the job's lock.
+    pub(crate) fn last_run(&self, holder: Option<&Holder>) -> Option<String> {
+        if let Some(record) = self.current_record() {
+            return Some(schedule::describe(&record, holder));
         }
         let run = self.last_run.as_ref()?;
         let ago = run
@@ -363,6 +351,14 @@ impl LockSummary {
             ago.unwrap_or_default(),
             host.unwrap_or_default()
         ))
+    }
+
+    /// Returns the schedule's record, unless the job has run in some other way since.
+    fn current_record(&self) -> Option<ScheduleRecord> {
+        match &self.last_run {
+            Some(run) => self.record?.with_mark(&run.mark, &run.holder),
+            None => self.record,
+        }
     }
 
     pub(crate) fn to_json(&self) -> Value {
@@ -389,11 +385,11 @@ impl LockSummary {
     }
 
     pub(crate) fn last_run_to_json(&self) -> Value {
-        if let Some(success) = self.record.and_then(|record| record.success) {
+        if let Some(success) = self.current_record().and_then(|record| record.success) {
             return json!({
                 "host": null,
-                "ran_at_ms": schedule::unix_millis(success.finished_at),
-                "tick": schedule::format_time(success.tick),
+                "ran_at_ms": schedule::unix_millis(success.finished_at()),
+                "tick": format_tick(success.tick()),
             });
         }
         let run = self.last_run.as_ref();

@@ -3,6 +3,7 @@
 mod schedule;
 
 use futures::{StreamExt, TryStreamExt, stream};
+use redlock_core::ResetScope;
 use redlocks::{
     Redlock,
     admin::{self, Holder, HumanDuration, KeyState, ListedLock, LockState, Part, Status},
@@ -21,9 +22,7 @@ pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outc
     let redlock = redlock(common)?;
     let name = Resource::new(&*args.name).map_err(Outcome::usage)?;
     let (Ok(outcome) | Err(outcome)) = if args.attempts {
-        schedule::clear_attempts(&redlock, &name).await
-    } else if args.last_run && schedule::exists(&redlock, &name).await? {
-        schedule::clear_success(&redlock, &name).await
+        clear_attempts(&redlock, &name).await
     } else if args.last_run {
         clear_last_run(&redlock, &name).await
     } else {
@@ -84,8 +83,39 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
     Ok(summarize(redlock, &text, &resets))
 }
 
-/// Removes a job's most recent mark.
+/// Forgets the attempts of a schedule's tick that hasn't succeeded.
+async fn clear_attempts(redlock: &Redlock, name: &Resource) -> Result<Outcome, Outcome> {
+    let record = redlock.stored_schedule(name)?.record().await?;
+    let record = record.ok_or_else(|| not_held(format!("{name:?} is not a schedule")))?;
+    schedule::reset(redlock, name, record, ResetScope::Unfinished).await
+}
+
+/// Forgets a job's last success, going by its schedule's record or its most recent mark, whichever
+/// is newer.
 async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, Outcome> {
+    let mut record = redlock.stored_schedule(name)?.record().await?;
+    let mark = newest_mark(redlock, name).await;
+    // A schedule doesn't depend on the permission to list keys, so a failed search can wait.
+    if let Ok(Some(mark)) = &mark
+        && let Some(holder) = mark.holder()
+    {
+        record = record.and_then(|record| record.with_mark(mark.resource(), holder));
+    }
+    if let Some(record) = record {
+        return schedule::reset(redlock, name, record, ResetScope::Any).await;
+    }
+    let mark = mark?.ok_or_else(|| not_held(format!("no run is recorded for {name:?}")))?;
+    let reset = redlock.clear_mark(mark.resource()).await?;
+    let run = match mark.holder().and_then(Holder::held_for) {
+        Some(elapsed) => format!("the run that completed {} ago", HumanDuration(elapsed)),
+        None => "the last run".to_owned(),
+    };
+    let tick = for_tick(mark.resource());
+    let text = format!("reset {name:?}: cleared {run}{tick}, so the job can run again");
+    Ok(summarize(redlock, &text, &[reset]).detail("tick", mark.resource().mark_tick()))
+}
+
+async fn newest_mark(redlock: &Redlock, name: &Resource) -> Result<Option<ListedLock>, Outcome> {
     let age = |mark: &ListedLock| {
         (
             mark.holder().and_then(Holder::acquired_at),
@@ -101,25 +131,7 @@ async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, O
     {
         newest = newest.into_iter().chain([mark]).max_by_key(age);
     }
-    let mark = newest.ok_or_else(|| not_held(format!("no run is recorded for {name:?}")))?;
-    let reset = remove_mark(redlock, mark.resource()).await?;
-    let run = match mark.holder().and_then(Holder::held_for) {
-        Some(elapsed) => format!("the run that completed {} ago", HumanDuration(elapsed)),
-        None => "the last run".to_owned(),
-    };
-    let tick = for_tick(mark.resource());
-    let text = format!("reset {name:?}: cleared {run}{tick}, so the job can run again");
-    Ok(summarize(redlock, &text, &[reset]).detail("tick", mark.resource().mark_tick()))
-}
-
-/// Removes a mark. Every node must respond, because a mark left on even one node would still cause
-/// the job to be skipped.
-async fn remove_mark(redlock: &Redlock, mark: impl AsRef<str>) -> Result<admin::Reset, Outcome> {
-    let reset = redlock.reset(mark).await?;
-    match reset.nodes().iter().find_map(|node| node.error()) {
-        Some(error) => Err(node_failed(error)),
-        None => Ok(reset),
-    }
+    Ok(newest)
 }
 
 fn node_failed(error: &NodeError) -> Outcome {

@@ -4,10 +4,10 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     pin::pin,
     sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
-use redlock_core::{Error, RunOutcome, Tick, TickOutput};
+use redlock_core::{Error, RetryOutcome, RunOutcome, ScheduleStatus, Tick, TickOutput};
 
 use super::{Guard, Lock, Redlock, Shutdown, bridge::Bridge};
 
@@ -145,6 +145,61 @@ impl<G> Schedule<G> {
             let _ = bridge.block_on(scheduler.finish(run, &guard, outcome))?;
         }
         Ok(())
+    }
+
+    /// Returns the first tick after the current time, without sending any requests.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Config`] if the name, the expression or a setting is invalid.
+    pub fn next_tick(&self) -> Result<SystemTime, Error> {
+        self.inner.next_tick()
+    }
+
+    /// Returns the first tick that is later than `time`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the async
+    /// [`Schedule::next_tick_after`](crate::recipes::Schedule::next_tick_after).
+    pub fn next_tick_after(&self, time: SystemTime) -> Result<SystemTime, Error> {
+        self.inner.next_tick_after(time)
+    }
+
+    /// Reads the schedule's last success and latest attempt, and works out what happens next.
+    ///
+    /// See the async [`Schedule::status`](crate::recipes::Schedule::status) for details.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the async version, or [`Error::CannotBlock`] if
+    /// [blocking isn't allowed](super#where-blocking-is-not-allowed).
+    pub fn status(&self) -> Result<ScheduleStatus, Error> {
+        self.bridge.block_on(self.inner.status())?
+    }
+
+    /// Gives the latest due tick fresh attempts, unless it has succeeded.
+    ///
+    /// See the async [`Schedule::retry`](crate::recipes::Schedule::retry) for details.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the async version, or [`Error::CannotBlock`] if
+    /// [blocking isn't allowed](super#where-blocking-is-not-allowed).
+    pub fn retry(&self) -> Result<RetryOutcome, Error> {
+        self.bridge.block_on(self.inner.retry())?
+    }
+
+    /// Gives the latest due tick fresh attempts, **even if it has succeeded**.
+    ///
+    /// See the async [`Schedule::rerun`](crate::recipes::Schedule::rerun) for details.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the async version, or [`Error::CannotBlock`] if
+    /// [blocking isn't allowed](super#where-blocking-is-not-allowed).
+    pub fn rerun(&self) -> Result<RetryOutcome, Error> {
+        self.bridge.block_on(self.inner.rerun())?
     }
 }
 

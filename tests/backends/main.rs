@@ -11,6 +11,7 @@
 //! | `shared_client` | One client shared by workers that each have a runtime |
 //! | `process_exit` | Processes that exit while holding a lock |
 //! | `deploys` | Schedules during a rolling deploy, on async, blocking and CLI hosts |
+//! | `steering`, `tenants` | Retrying and rerunning a schedule's tick, and per-tenant schedules |
 //!
 //! The secret leak checks in `tests/logging` and some CLI tests also run on every backend.
 
@@ -26,4 +27,6 @@ mod quorums;
 mod recipes;
 mod shared_client;
 mod stalls;
+mod steering;
 mod support;
+mod tenants;

@@ -2,14 +2,13 @@
 
 use std::io::{self, IsTerminal};
 
-use redlock_core::{Run as Attempt, RunOutcome, Scheduler, Skip, Skipped};
+use redlock_core::{Run as Attempt, RunOutcome, Scheduler, Skip, Skipped, format_tick};
 use redlocks::{Guard, Lock, Redlock, runtime::Runtime};
 
 use super::{RunCommand, release_after_success};
 use crate::{
     args::Run,
     outcome::{ExitCode, Outcome},
-    schedule::format_time,
 };
 
 impl RunCommand<'_> {
@@ -91,7 +90,7 @@ fn skip(name: &str, skipped: Skipped) -> Outcome {
             "the latest tick has used up its attempts: use `redlock reset --attempts` to allow more",
         ),
         Skip::RetryAt(time) => {
-            retry = format!("the next attempt is due at {}", format_time(time));
+            retry = format!("the next attempt is due at {}", format_tick(time));
             ("backoff", &*retry)
         }
     };
@@ -107,7 +106,7 @@ fn skip(name: &str, skipped: Skipped) -> Outcome {
         return outcome.message(format!(
             "skipped: the servers had no record of this schedule for {name:?}, so its first tick \
              is {}",
-            format_time(tick)
+            format_tick(tick)
         ));
     }
     // Most calls from cron are skipped, and cron emails any output.

@@ -109,8 +109,10 @@ fn late_call_gives_up_on_running_job_quietly() {
     let cron = Cron::start();
     cron.call(0, 0);
     cron.cli.lock("billing", "10m");
-    let args = [&RUN[..], &["--ttl=3s", "--json", "--", "true"]];
-    let output = cron.at(TICK + 25 * HOUR, &args.concat());
+    let args = [&RUN[..], &["--ttl=9s", "--json", "--", "true"]];
+    let mut command = cron.cli.with_default_timeout(&args.concat());
+    cron.set_clock(&mut command, TICK + 25 * HOUR);
+    let output = CommandOutput::new(command.output().unwrap());
     let json: serde_json::Value = serde_json::from_str(&output.stderr).unwrap();
     assert_eq!((output.code, &json["reason"]), (Some(75), &json!("busy")));
 }
@@ -220,7 +222,8 @@ fn status_and_list_show_record_of_failing_job() {
     let status = cron.at(now, &["status", "billing"]);
     assert_eq!((status.code, &*status.stderr), (Some(1), ""));
     for text in [&listed, &status.stdout] {
-        let expected = "ago for tick 2027-01-09T02:00:00Z, attempt 2 for tick 2027-01-10T02:00:00Z";
+        let expected =
+            "ago for tick 2027-01-09T02:00:00Z, attempt 2 for tick 2027-01-10T02:00:00Z failed";
         assert!(text.contains(expected), "{text}");
     }
     let record = cron
@@ -269,6 +272,56 @@ fn reset_last_run_reruns_successful_tick() {
 }
 
 #[test]
+fn status_and_list_say_that_attempt_is_running() {
+    let cron = Cron::start();
+    let cli = env!("CARGO_BIN_EXE_redlock");
+    let script = ["sh", "-c", r#""$0" status billing; "$0" list"#, cli];
+    let args = [&RUN[..], &["--pass-nodes", "--"], &script].concat();
+    let output = cron.at(TICK, &args);
+    let expected = "attempt 1 for tick 2027-01-09T02:00:00Z is running";
+    assert_eq!(output.stdout.matches(expected).count(), 2, "{output:?}");
+}
+
+#[test]
+fn status_and_reset_use_newer_of_record_and_mark() {
+    let cron = Cron::start();
+    let by_tick = |time, tick| {
+        let args = [
+            "run",
+            "billing",
+            "--tick",
+            tick,
+            "--once-per=1d",
+            "--",
+            "echo",
+            "ran",
+        ];
+        cron.at(TICK + time, &args).stdout
+    };
+    let last_run = |time| {
+        let status = cron
+            .at(TICK + time, &["status", "billing", "--json"])
+            .json("last_run");
+        let list = cron.at(TICK + time, &["list", "--json"]).json("locks");
+        assert_eq!(status, list[0]["last_run"]);
+        status["tick"].clone()
+    };
+    by_tick(-HOUR, "friday");
+    cron.call(0, 3);
+    assert_eq!(last_run(10), "friday", "only the mark has a success");
+    cron.call(HOUR, 0);
+    assert_eq!(last_run(2 * HOUR), FIRST_TICK.trim_end());
+
+    by_tick(24 * HOUR, "sunday");
+    assert_eq!(last_run(25 * HOUR), "sunday");
+    let status = cron.at(TICK + 25 * HOUR, &["status", "billing"]).stdout;
+    assert!(status.contains(r#"for tick "sunday""#), "{status}");
+    let reset = cron.at(TICK + 25 * HOUR, &["reset", "billing", "--last-run"]);
+    assert_eq!(reset.code, Some(0), "{reset:?}");
+    assert_eq!(by_tick(25 * HOUR, "sunday"), "ran\n");
+}
+
+#[test]
 fn call_that_is_too_late_does_not_wait_for_lock() {
     let cron = Cron::start();
     cron.call(0, 0);
@@ -306,9 +359,13 @@ impl Cron {
 
     fn command(&self, unix_time: i64, args: &[&str]) -> Command {
         let mut command = self.cli.command(args);
+        self.set_clock(&mut command, unix_time);
+        command
+    }
+
+    fn set_clock(&self, command: &mut Command, unix_time: i64) {
         command.env("LD_PRELOAD", &self.clock);
         command.env("FAKE_TIME", unix_time.to_string());
-        command
     }
 
     fn at(&self, unix_time: i64, args: &[&str]) -> CommandOutput {

@@ -1,8 +1,11 @@
-//! Verifies that jobs and schedules can be stopped from another thread.
+//! Verifies that jobs and schedules can be stopped from another thread, and steered.
 
 use std::thread;
 
-use redlocks::blocking::Shutdown;
+use redlocks::{
+    blocking::Shutdown,
+    recipes::{RetryOutcome, ScheduleState},
+};
 use redlocks_tests::timeouts::block_until;
 
 use super::support::{LONG, Nodes};
@@ -51,4 +54,23 @@ fn schedule_survives_error_and_panic_until_shutdown() {
     });
     result.unwrap();
     assert!(fences.len() == 3 && fences.is_sorted(), "{fences:?}");
+}
+
+#[test]
+fn schedule_is_inspected_and_rerun_without_async_code() {
+    let shutdown = Shutdown::new();
+    let redlock = Nodes::new().redlock_with_long_ttl();
+    let schedule = redlock.schedule("job", "0 0 29 2 *");
+    let status = schedule.status().unwrap();
+    assert_eq!(status.state(), ScheduleState::NoRecord);
+    assert_eq!(schedule.next_tick().unwrap(), status.next_tick());
+    let next = schedule.next_tick_after(status.latest_tick()).unwrap();
+    assert_eq!(next, status.next_tick());
+    assert_eq!(schedule.retry().unwrap(), RetryOutcome::BeforeAdoption);
+    assert_eq!(schedule.rerun().unwrap(), RetryOutcome::Due);
+    schedule
+        .run_with_shutdown(&shutdown, |_| shutdown.request())
+        .unwrap();
+    let success = schedule.status().unwrap().last_success().unwrap();
+    assert_eq!(success.tick(), status.latest_tick());
 }

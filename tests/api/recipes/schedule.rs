@@ -2,7 +2,7 @@
 
 use std::{
     sync::{Arc, Mutex},
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use redlock_testkit::{Fault, FaultyNode, MemoryNode};
@@ -63,7 +63,11 @@ async fn invalid_settings_fail_before_any_request() {
         (daily().poll_interval(MS), "poll interval"),
         (daily().max_hold(Duration::ZERO), "maximum hold time"),
     ] {
-        let error = startup_error(schedule).await;
+        let error = startup_error(schedule.clone()).await;
+        assert_eq!(
+            schedule.next_tick().unwrap_err().to_string(),
+            error.to_string()
+        );
         let is_expected = matches!(error, Error::Config(_)) && error.to_string().contains(expected);
         assert!(is_expected, "{error}");
     }
@@ -135,6 +139,44 @@ async fn signal_is_polled_while_job_runs() {
     });
     let result = timeout(2 * HOUR, run).await;
     result.expect("the job was never told to stop").unwrap();
+}
+
+#[test]
+fn next_tick_follows_clock_changes_without_a_runtime() {
+    let node = MemoryNode::named("a");
+    let redlock = Redlock::builder().node(node.clone()).build().unwrap();
+    let schedule = redlock
+        .schedule("job", "30 2 * * *")
+        .time_zone("Europe/Berlin");
+    let next = |time| {
+        let tick = schedule.next_tick_after(humantime::parse_rfc3339(time).unwrap());
+        humantime::format_rfc3339(tick.unwrap()).to_string()
+    };
+    assert_eq!(next("2027-03-27T01:30:00Z"), "2027-03-28T01:00:00Z");
+    assert_eq!(next("2027-10-31T00:29:59.9Z"), "2027-10-31T00:30:00Z");
+    assert_eq!(next("2027-10-31T00:30:00Z"), "2027-11-01T01:30:00Z");
+    let before = SystemTime::now();
+    assert!(schedule.next_tick().unwrap() > before);
+    let millis_as_seconds = UNIX_EPOCH + Duration::from_secs(1_800_000_000_000);
+    assert!(matches!(
+        schedule.next_tick_after(millis_as_seconds),
+        Err(Error::Config(_))
+    ));
+    assert_eq!(node.calls().total(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tick_has_date_in_time_zone_of_schedule() {
+    let redlock = Nodes::new(1).redlock();
+    let schedule = redlock
+        .schedule("job", "@monthly")
+        .time_zone("Europe/Berlin");
+    let schedule = schedule.poll_interval(Duration::MAX);
+    let (sender, mut ticks) = tokio::sync::mpsc::unbounded_channel();
+    let _task = tokio::spawn(schedule.run(async move |tick| sender.send(tick)));
+    let tick = ticks.recv().await.unwrap();
+    assert!(tick.date().ends_with("-01"), "{}", tick.date());
+    assert!(!tick.to_string().contains("-01T"), "{tick}");
 }
 
 async fn startup_error(schedule: Schedule) -> Error {

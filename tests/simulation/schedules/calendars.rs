@@ -2,12 +2,14 @@
 
 use redlock_core::Schedule;
 
-use super::fleet::{DAY, Fleet, HOUR, on_seeds};
+use super::fleet::{DAY, Fleet, HOUR, on_seeds, secs};
 
 #[test]
 fn weekday_schedule_catches_up_on_friday_during_weekend() {
     on_seeds(1, |fleet| {
         fleet.release.expression = "0 9 * * MON-FRI";
+        // A week of rereads would dominate the test's run time.
+        fleet.release.configure = |schedule| schedule.poll_interval(secs(HOUR));
         fleet.start(2);
         fleet.go_to(4 * DAY);
         fleet.stop_all();

@@ -63,6 +63,8 @@ pub(super) struct History {
     /// The tick and the true start time of each attempt.
     pub(super) starts: Vec<(u64, u64)>,
     pub(super) finished: Vec<u64>,
+    /// The number that each attempt was given.
+    pub(super) attempts: Vec<u32>,
     /// The first tick and the count from each report of missed ticks.
     pub(super) missed: Vec<(String, usize)>,
     /// The last success that each report of the record had.
@@ -152,7 +154,10 @@ impl Fleet {
             let (redlock, work, signal) = self.add_host();
             let history = self.history.clone();
             let process = work.process.clone();
-            let job = async move |tick: Tick| work.run(tick.scheduled_at()).await;
+            let job = async move |tick: Tick| {
+                work.history.lock().attempts.push(tick.attempt());
+                work.run(tick.scheduled_at()).await
+            };
             let schedule = self.schedule(&redlock).run_with_shutdown(signal, job);
             let task = async move {
                 let result = schedule.await.map_err(|error| error.to_string());

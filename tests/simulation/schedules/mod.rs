@@ -13,4 +13,5 @@ mod keys;
 mod outages;
 mod overload;
 mod rereads;
+mod steering;
 mod writes;

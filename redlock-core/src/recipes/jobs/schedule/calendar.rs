@@ -110,9 +110,11 @@ impl Due {
     }
 }
 
-/// Formats a tick as an RFC 3339 time in UTC. This names its mark, so it's a stored format.
-pub(super) fn format_tick(tick: SystemTime) -> String {
-    Timestamp::try_from(tick).unwrap_or_default().to_string()
+/// Formats a time in RFC 3339, in UTC and whole seconds. This names a tick's mark, so it's a stored
+/// format.
+#[must_use]
+pub fn format_tick(tick: SystemTime) -> String {
+    format!("{:.0}", Timestamp::try_from(tick).unwrap_or_default())
 }
 
 fn search(

@@ -8,6 +8,7 @@ use std::{
 use super::{
     Schedule,
     calendar::{Calendar, Due, format_tick},
+    planner::{Limits, Planner},
     store::Store,
 };
 use crate::{
@@ -30,6 +31,7 @@ pub(super) struct Context {
     pub(super) calendar: Calendar,
     pub(super) store: Store,
     pub(super) poll_interval: Duration,
+    limits: Limits,
     retention: Duration,
 }
 
@@ -43,6 +45,7 @@ impl Context {
         let context = Self {
             store: Store::new(&lock.client.nodes, lock.key_prefix(), name.first())?,
             poll_interval: schedule.poll_interval,
+            limits: schedule.limits,
             retention: schedule.retention,
             calendar,
             name,
@@ -50,6 +53,11 @@ impl Context {
         };
         context.check_ttls(context.due()?)?;
         Ok(context)
+    }
+
+    /// Returns a planner that starts now, and adopts a new schedule as of `backdate` ago.
+    pub(super) fn planner(&self, backdate: Duration) -> Planner {
+        Planner::new(self.calendar.id(), self.limits, self.now(), backdate)
     }
 
     /// Returns the ticks on either side of the current time.

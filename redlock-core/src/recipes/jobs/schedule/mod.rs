@@ -3,26 +3,34 @@
 
 mod calendar;
 mod context;
-mod edit;
 mod expression;
 mod planner;
 mod record;
 mod scheduler;
+mod status;
 mod store;
+mod stored;
 mod tick;
 
-use std::{future::pending, marker::PhantomData, panic::AssertUnwindSafe, time::Duration};
+use std::{
+    future::pending,
+    marker::PhantomData,
+    panic::AssertUnwindSafe,
+    time::{Duration, SystemTime},
+};
 
 use futures::{FutureExt, select_biased};
 
 pub use self::{
-    edit::RecordEdit,
+    calendar::format_tick,
     planner::Skip,
     record::{RunAttempt, RunSuccess, ScheduleRecord},
     scheduler::{Run, RunOutcome, Scheduler, Skipped},
+    status::{ScheduleState, ScheduleStatus},
+    stored::{ResetScope, RetryOutcome, StoredSchedule},
     tick::{Tick, TickOutput},
 };
-use self::{planner::Limits, scheduler::log_exit};
+use self::{context::Context, planner::Limits, scheduler::log_exit, status::Observation};
 use crate::{
     client::{Lock, Redlock},
     held::{FencedGuard, Guard},
@@ -85,6 +93,9 @@ impl Redlock {
 /// * **A new or changed schedule starts with its next tick.**
 ///
 /// An attempt that was interrupted starts over, so the job should be idempotent.
+///
+/// Any process with the same settings can read the schedule's [`status`](Self::status) and
+/// [`retry`](Self::retry) its latest tick, whether or not it runs the schedule.
 ///
 /// The type parameter `G` is [`FencedGuard`] after a call to [`fenced`](Self::fenced).
 #[derive(derive_more::Debug)]
@@ -271,6 +282,100 @@ impl<G> Schedule<G> {
                 result = runs.fuse() => result,
             }
         }
+    }
+
+    /// Returns the first tick after the current time.
+    ///
+    /// This sends no requests, so you can also use it to validate an expression and a time zone.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Config`] if the name, the expression or a setting is invalid.
+    pub fn next_tick(&self) -> Result<SystemTime, Error> {
+        self.next_tick_after(self.lock.runtime().wall_clock())
+    }
+
+    /// Returns the first tick that is later than `time`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`next_tick`](Self::next_tick), or [`Error::Config`] if `time` is
+    /// thousands of years away.
+    pub fn next_tick_after(&self, time: SystemTime) -> Result<SystemTime, Error> {
+        let tick = Context::new(self)?.calendar.ticks_after(time).next();
+        let message = "the time is outside the years that a schedule supports: check its unit";
+        tick.ok_or_else(|| ConfigError::new(message).into())
+    }
+
+    /// Reads the schedule's last success and latest attempt, and works out what happens next.
+    ///
+    /// This takes no lock, writes nothing, and works whether or not any process runs the schedule.
+    /// The result depends on the expression, the zone and the limits, so use the same settings as
+    /// the processes that do.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::Config`] if a setting is invalid, or the record has an unknown format.
+    /// * A [transient](Error::is_transient) error if there is no quorum.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. Dropping the future has no side effects.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use redlock_core::{Error, Redlock, ScheduleState};
+    /// # async fn example(redlock: Redlock) -> Result<(), Error> {
+    /// let billing = redlock.schedule("billing", "0 2 * * *");
+    /// if billing.status().await?.state() == ScheduleState::Failed {
+    ///     println!("{}", billing.retry().await?);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn status(&self) -> Result<ScheduleStatus, Error> {
+        Ok(Observation::read(&Context::new(self)?).await?.status())
+    }
+
+    /// Gives the latest due tick fresh attempts, unless it has succeeded.
+    ///
+    /// This only changes the schedule's record. A process that runs the schedule starts the tick
+    /// within its [poll interval](Self::poll_interval), provided that the tick may still start by
+    /// then. Simultaneous calls cause one run.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`status`](Self::status). After an error, the tick may or may not
+    /// have fresh attempts, and it's safe to call this again.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the tick either has fresh attempts or is unchanged.
+    pub async fn retry(&self) -> Result<RetryOutcome, Error> {
+        self.reset(ResetScope::Unfinished).await
+    }
+
+    /// Like [`retry`](Self::retry), but **repeats the tick even if it has succeeded**, or was due
+    /// before the schedule was adopted.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`status`](Self::status), or [`Error::MarkNotCleared`] if the tick
+    /// has succeeded and any node is down. After an error, the tick may or may not run again, so
+    /// check its status before you repeat the call.
+    ///
+    /// # Cancel safety
+    ///
+    /// As after an error, the tick may or may not run again if the future is dropped.
+    pub async fn rerun(&self) -> Result<RetryOutcome, Error> {
+        self.reset(ResetScope::Any).await
+    }
+
+    async fn reset(&self, scope: ResetScope) -> Result<RetryOutcome, Error> {
+        let context = Context::new(self)?;
+        let observation = Observation::read(&context).await?;
+        Box::pin(observation.reset(&context, scope)).await
     }
 
     /// Validates the settings and returns this process's scheduler, which adopts a new schedule as

@@ -4,7 +4,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
 
-use crate::types::{ConfigError, Owner};
+use super::calendar::format_tick;
+use crate::types::{ConfigError, Holder, Owner, Resource};
 
 /// What the hosts of a schedule share. Of two records, the greater one is newer.
 ///
@@ -29,24 +30,58 @@ pub struct ScheduleRecord {
     pub success: Option<RunSuccess>,
 }
 
-/// An attempt to run a tick, which is recorded before it starts.
+/// An attempt to run a schedule's tick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RunAttempt {
-    /// The tick.
-    pub tick: SystemTime,
-    /// How many attempts the tick has had, including this one. Zero after a reset.
-    pub number: u32,
-    /// When the attempt started.
-    pub started_at: SystemTime,
+    pub(super) tick: SystemTime,
+    /// Zero in the record of a tick that has been given fresh attempts.
+    pub(super) number: u32,
+    pub(super) started_at: SystemTime,
 }
 
-/// A tick that has succeeded.
+/// A schedule's tick that has succeeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RunSuccess {
-    /// The tick.
-    pub tick: SystemTime,
-    /// When the job finished.
-    pub finished_at: SystemTime,
+    pub(super) tick: SystemTime,
+    pub(super) finished_at: SystemTime,
+}
+
+impl RunAttempt {
+    /// Returns the time that the run was scheduled for.
+    pub const fn tick(&self) -> SystemTime {
+        self.tick
+    }
+
+    /// Returns how many attempts the tick has had across all processes, including this one.
+    pub const fn number(&self) -> u32 {
+        self.number
+    }
+
+    /// Returns when the attempt started, by its host's clock.
+    pub const fn started_at(&self) -> SystemTime {
+        self.started_at
+    }
+}
+
+impl RunSuccess {
+    /// Returns the time that the run was scheduled for.
+    pub const fn tick(&self) -> SystemTime {
+        self.tick
+    }
+
+    /// Returns when the job finished, by its host's clock. If that host crashed before recording
+    /// the time, this is the tick.
+    pub const fn finished_at(&self) -> SystemTime {
+        self.finished_at
+    }
+
+    /// Only the record says when a job finished, so this assumes the earliest possible time.
+    pub(super) const fn from_mark(tick: SystemTime) -> Self {
+        Self {
+            tick,
+            finished_at: tick,
+        }
+    }
 }
 
 impl ScheduleRecord {
@@ -102,8 +137,35 @@ impl ScheduleRecord {
         ))
     }
 
+    /// Returns `true` if `holder` took the job's lock for the latest attempt, and hasn't finished.
+    /// Hosts also take the lock to look at the record, but only after that attempt has started.
+    #[must_use]
+    pub fn is_running(&self, holder: Option<&Holder>) -> bool {
+        let attempt = self.attempt.filter(|attempt| attempt.number > 0);
+        let is_runner = |(attempt, holder): (RunAttempt, &Holder)| {
+            holder.acquired_at() <= Some(attempt.started_at)
+        };
+        self.unfinished_tick().is_some() && attempt.zip(holder).is_some_and(is_runner)
+    }
+
+    /// Combines the record with the job's newest mark, which `holder` has set. Returns `None` if the
+    /// mark is newer and not the schedule's own, as after a job has gone back to `once`.
+    #[must_use]
+    pub fn with_mark(mut self, mark: &Resource, holder: &Holder) -> Option<Self> {
+        let is_marked = |tick: &SystemTime| mark.mark_tick() == Some(&format_tick(*tick));
+        if let Some(tick) = self.unfinished_tick().filter(is_marked) {
+            self.success = Some(RunSuccess::from_mark(tick));
+        }
+        let started_at = self.attempt.map(|attempt| attempt.started_at);
+        let finished_at = self.success.map(|success| success.finished_at);
+        let changed_at = started_at.max(finished_at).max(Some(self.adopted_at));
+        let is_own = self.success.is_some_and(|success| is_marked(&success.tick));
+        (is_own || holder.acquired_at() <= changed_at).then_some(self)
+    }
+
     /// Returns the tick of the latest attempt, unless it has succeeded.
-    pub(super) fn unfinished_tick(&self) -> Option<SystemTime> {
+    #[must_use]
+    pub fn unfinished_tick(&self) -> Option<SystemTime> {
         let tick = self.attempt?.tick;
         (self.success.map(|success| success.tick) != Some(tick)).then_some(tick)
     }

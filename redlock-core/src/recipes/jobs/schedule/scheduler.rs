@@ -90,9 +90,8 @@ impl Scheduler {
     /// Validates the settings. If the record lacks the schedule, it's adopted as of `backdate` ago.
     pub(super) fn new<G>(schedule: &Schedule<G>, backdate: Duration) -> Result<Self, Error> {
         let context = Context::new(schedule)?;
-        let id = context.calendar.id();
         let scheduler = Self {
-            planner: Planner::new(id, schedule.limits, context.now(), backdate),
+            planner: context.planner(backdate),
             started: context.nodes().now(),
             has_adopted: false,
             context,
@@ -300,10 +299,7 @@ impl Scheduler {
                 }
                 guard.release().await;
             }
-            // Only the record says when the job finished, so assume the earliest possible time.
-            let tick = due.tick;
-            let finished_at = tick;
-            self.planner.on_success(RunSuccess { tick, finished_at });
+            self.planner.on_success(RunSuccess::from_mark(due.tick));
         }
     }
 

@@ -53,8 +53,8 @@ impl<G> Tick<G> {
 
     /// Returns the number of this attempt across all processes, starting at 1.
     ///
-    /// The count starts over when an operator grants the tick fresh attempts, so 1 doesn't prove
-    /// that the job has never run for this tick.
+    /// The count starts over after [`retry`](super::Schedule::retry) or
+    /// [`rerun`](super::Schedule::rerun), so 1 doesn't prove that the job has never run for this tick.
     pub const fn attempt(&self) -> u32 {
         self.attempt
     }
