@@ -23,6 +23,7 @@ mod postgres;
 #[cfg(target_os = "linux")]
 mod relay;
 mod report;
+mod schedules;
 mod semaphore;
 mod series;
 mod stall;
@@ -89,6 +90,8 @@ enum Benchmark {
     Postgres,
     /// Compares uncontended locks on MySQL or MariaDB with a hand-written lease row.
     Mysql,
+    /// Measures the delays when many schedules of one process are due in the same second.
+    Schedules,
     /// Measures an oversubscribed semaphore, both with callers that wait and with callers that use
     /// `try_acquire` to shed load.
     Semaphore(semaphore::Options),
@@ -154,6 +157,7 @@ fn run(
         Benchmark::HotLock => hot_lock::measure(&settings),
         Benchmark::Postgres => postgres::measure(&settings),
         Benchmark::Mysql => mysql::measure(&settings),
+        Benchmark::Schedules => schedules::measure(&settings),
         Benchmark::Semaphore(options) => semaphore::measure(&options, &settings),
         Benchmark::Stall(options) => stall::measure(&options, &settings),
         #[cfg(target_os = "linux")]
