@@ -11,6 +11,7 @@ mod handshake;
 mod listener;
 mod messages;
 mod node;
+mod pooler;
 mod session;
 #[cfg(feature = "sqlx-0-8")]
 mod sqlx_0_8;
