@@ -6,6 +6,10 @@ use ::sqlx_0_9 as sqlx;
 #[path = "sqlx_client.rs"]
 mod sqlx_client;
 
+#[allow(clippy::duplicate_mod, reason = "one source serves both versions")]
+#[path = "sqlx_connection.rs"]
+mod sqlx_connection;
+
 /// The only user input in the node's statements is the validated schema and table names.
 const fn statement(sql: &str) -> sqlx::AssertSqlSafe<&str> {
     sqlx::AssertSqlSafe(sql)
