@@ -19,7 +19,6 @@ pub(crate) async fn connect(urls: &[String]) -> Result<Redlock, Failure> {
 }
 
 /// Returns a client that borrows an SQLx pool with the default settings. Call this on a runtime.
-#[cfg(target_os = "linux")]
 pub(crate) fn on_pool(url: &str) -> Result<Redlock, Failure> {
     let node = redlocks::postgres::PostgresNode::new(sqlx::PgPool::connect_lazy(url)?)?;
     Ok(Redlock::builder().node(node).build()?)

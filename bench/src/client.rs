@@ -17,7 +17,7 @@ use self::{
     lease_row::{MySqlSession, PostgresSession},
     raw::RawLoop,
 };
-use crate::Failure;
+use crate::{Failure, backend::on_pool};
 
 /// A lock implementation that can be benchmarked.
 #[async_trait]
@@ -65,6 +65,9 @@ pub(crate) enum ClientKind {
     /// `redlocks` on PostgreSQL.
     #[value(hide = true)]
     RedlocksPostgres,
+    /// `redlocks` with an SQLx pool. Only used by `per-key`.
+    #[value(hide = true)]
+    RedlocksSqlx,
     /// A PostgreSQL advisory lock. Only used by `hot-lock`.
     #[value(hide = true)]
     AdvisoryLock,
@@ -122,6 +125,7 @@ impl ClientKind {
             Self::RedlocksDeadpool => "**redlocks, deadpool-redis**",
             Self::RedlocksMemory => "redlocks, in-memory nodes",
             Self::RedlocksPostgres => "**redlocks, PostgreSQL**",
+            Self::RedlocksSqlx => "**redlocks, SQLx pool**",
             Self::AdvisoryLock | Self::AdvisoryLockPool => "PostgreSQL advisory lock",
             Self::RedlocksMysql => "**redlocks, MySQL**",
             Self::LeaseRow | Self::MysqlLeaseRow => "hand-written lease row, 64 connections",
@@ -161,6 +165,7 @@ impl ClientKind {
             Self::RedlocksDeadpool => redlocks::with_deadpool(urls)?,
             Self::RedlocksMemory => redlocks::in_memory(urls.len())?,
             Self::RedlocksPostgres | Self::RedlocksMysql => redlocks::with_database(urls)?,
+            Self::RedlocksSqlx => Box::new(on_pool(&urls[0])?),
             Self::AdvisoryLock => postgres::connect(urls).await?,
             Self::AdvisoryLockPool => postgres::connect_pool(urls).await?,
             Self::LeaseRow => lease_row::connect::<PostgresSession>(urls).await?,

@@ -14,6 +14,7 @@ use redlocks::{
     recipes::Job,
 };
 use redlocks_tests::{mysql::MySql, postgres::Postgres};
+use sqlx::PgPool;
 
 use crate::{
     Failure, Settings, backend, mysql,
@@ -118,10 +119,15 @@ async fn run_job(redlock: &Redlock, job: Job) -> Result<(), Failure> {
 
 async fn on_postgres(server: &Postgres) -> Result<Table, Failure> {
     let relay = Relay::start(&server.url(), server.port())?;
+    let config = PostgresConfig::from(PgPool::connect_lazy(&relay.url)?).without_notifications();
+    let for_pooler = Redlock::builder()
+        .node(PostgresNode::new(config)?)
+        .build()?;
     let mut table = Table::new("PostgreSQL", &["Case", "Round trips"]);
     for (title, redlock) in [
         ("A lock, by URL", redlocks::open([&relay.url])?),
         ("A lock, on an SQLx pool", backend::on_pool(&relay.url)?),
+        ("A lock, on an SQLx pool set up for a pooler", for_pooler),
     ] {
         // The first cycles connect, prepare the statement and sweep.
         let mut round_trips = 0;

@@ -45,10 +45,22 @@ enum Interface<'a> {
     Cli(&'a Path),
 }
 
+impl Interface<'_> {
+    /// Returns a new async client. Call this on a runtime.
+    fn open(self, backend: &Backend) -> Result<Redlock, Failure> {
+        let urls = backend.urls();
+        match self {
+            Self::SqlxPool => on_pool(&urls[0]),
+            _ => Ok(redlocks::open(urls)?),
+        }
+    }
+}
+
 /// A feature, with its size as a number of names, permits or bytes.
 #[derive(Clone, Copy, Debug)]
 enum Feature {
     Lock,
+    FirstLock,
     FencedLock,
     ReentrantLock,
     LockAll,
@@ -66,6 +78,7 @@ enum Feature {
 /// Each row's feature, title, sizes and the fewest round trips that it could take.
 const ROWS: &[(Feature, &str, &[usize], u32)] = &[
     (Feature::Lock, "A lock", &[1], 2),
+    (Feature::FirstLock, "A new client's first lock", &[1], 4),
     (Feature::FencedLock, "A fenced lock", &[1], 2),
     (Feature::ReentrantLock, "A reentrant lock", &[1], 2),
     (
@@ -133,11 +146,7 @@ pub(crate) fn measure(options: &Options, settings: &Settings) -> Result<Report, 
             let mut times = Vec::new();
             for &size in sizes {
                 let runtime = runtime(settings.threads)?;
-                let urls = backend.urls();
-                let redlock = match interface {
-                    Interface::SqlxPool => runtime.block_on(async { on_pool(&urls[0]) })?,
-                    _ => redlocks::open(urls)?,
-                };
+                let redlock = runtime.block_on(async { interface.open(backend) })?;
                 let case = Case {
                     feature,
                     size,
@@ -194,7 +203,7 @@ impl Case<'_> {
         let held = runtime.block_on(self.prepare())?;
         let time = match interface {
             Interface::Async | Interface::SqlxPool => Some(median(settings, |round| {
-                runtime.block_on(asynchronous::run(self, round))
+                runtime.block_on(asynchronous::run(self, interface, round))
             })?),
             Interface::Blocking => {
                 let redlock = redlocks::blocking::open(self.backend.urls())?;

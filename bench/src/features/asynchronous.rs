@@ -4,23 +4,31 @@ use std::time::Duration;
 
 use futures::TryStreamExt;
 
-use super::{Case, Feature, HOUR};
+use super::{Case, Feature, HOUR, Interface};
 use crate::Failure;
 
-pub(super) async fn run(case: &Case<'_>, round: usize) -> Result<(), Failure> {
-    let Case { redlock, size, .. } = case;
+pub(super) async fn run(
+    case: &Case<'_>,
+    interface: Interface<'_>,
+    round: usize,
+) -> Result<(), Failure> {
+    let redlock = match case.feature {
+        Feature::FirstLock => &interface.open(case.backend)?,
+        _ => &case.redlock,
+    };
+    let size = case.size;
     let name = case.name();
     let get = |key| {
         let value = redlock.get_or_compute(&case.cache, key, HOUR);
-        value.run(async || Ok::<_, redlocks::Error>(vec![0_u8; *size]))
+        value.run(async || Ok::<_, redlocks::Error>(vec![0_u8; size]))
     };
     match case.feature {
-        Feature::Lock => drop(redlock.lock(name).await?),
+        Feature::Lock | Feature::FirstLock => drop(redlock.lock(name).await?),
         Feature::FencedLock => drop(redlock.lock(name).fenced().await?),
         Feature::ReentrantLock => drop(redlock.lock(name).reentrant().acquire().await?),
         Feature::LockAll => drop(redlock.lock_all(case.names()).await?),
-        Feature::Permit => drop(redlock.semaphore(name, *size).acquire().await?),
-        Feature::ManyPermits => drop(redlock.semaphore(name, 64).acquire_many(*size).await?),
+        Feature::Permit => drop(redlock.semaphore(name, size).acquire().await?),
+        Feature::ManyPermits => drop(redlock.semaphore(name, 64).acquire_many(size).await?),
         Feature::ReadLock => drop(redlock.rw_lock(name).read().await?),
         Feature::WriteLock => drop(redlock.rw_lock(name).write().await?),
         Feature::Election => {

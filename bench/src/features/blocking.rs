@@ -8,13 +8,17 @@ use super::{Case, Feature, HOUR};
 use crate::Failure;
 
 pub(super) fn run(case: &Case<'_>, redlock: &Redlock, round: usize) -> Result<(), Failure> {
+    let redlock = match case.feature {
+        Feature::FirstLock => &redlocks::blocking::open(case.backend.urls())?,
+        _ => redlock,
+    };
     let (name, size) = (case.name(), case.size);
     let get = |key| {
         let value = redlock.get_or_compute(&case.cache, key, HOUR);
         value.run(|| Ok::<_, redlocks::Error>(vec![0_u8; size]))
     };
     match case.feature {
-        Feature::Lock => drop(redlock.lock(name)?),
+        Feature::Lock | Feature::FirstLock => drop(redlock.lock(name)?),
         Feature::FencedLock => drop(redlock.lock_options(name).fenced().acquire()?),
         Feature::ReentrantLock => drop(redlock.lock_options(name).reentrant().acquire()?),
         Feature::LockAll => drop(redlock.lock_all(case.names())?),

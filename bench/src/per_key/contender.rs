@@ -21,6 +21,8 @@ pub(super) enum Contender {
     RslockTuned,
     /// redlocks with a PostgreSQL URL.
     Postgres,
+    /// redlocks with an SQLx pool, connected directly to PostgreSQL.
+    Sqlx,
     /// redlocks with `?pgbouncer=true`, connected directly to PostgreSQL.
     Pgbouncer,
     /// PostgreSQL advisory locks, with a connection for each concurrent request.
@@ -41,6 +43,7 @@ impl Contender {
             #[cfg(feature = "peers")]
             Self::RslockTuned => "rslock, 10 ms retry delay",
             Self::Postgres => "redlocks, PostgreSQL",
+            Self::Sqlx => "redlocks, SQLx pool",
             Self::Pgbouncer => "redlocks, PostgreSQL in PgBouncer mode",
             Self::Advisory => "PostgreSQL advisory lock",
             Self::Mysql => "redlocks, MySQL",
@@ -58,6 +61,7 @@ impl Contender {
             #[cfg(feature = "peers")]
             Self::RslockTuned => (ClientKind::RslockTuned, Backend::redis(1)?),
             Self::Postgres => (ClientKind::RedlocksPostgres, Backend::postgres("")?),
+            Self::Sqlx => (ClientKind::RedlocksSqlx, Backend::postgres("")?),
             Self::Pgbouncer => (
                 ClientKind::RedlocksPostgres,
                 Backend::postgres("?pgbouncer=true")?,
