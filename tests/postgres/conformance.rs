@@ -11,7 +11,7 @@ use redlocks::{
 use redlocks_examples::custom_postgres_client::Deadpool;
 use redlocks_tests::{
     conformance::assert_all_rules,
-    postgres::{ADMIN, PgBouncer, Postgres, PostgresOptions},
+    postgres::{ADMIN, PgBouncer, PoolMode, Postgres, PostgresOptions},
     server::Proxy,
 };
 
@@ -21,7 +21,7 @@ use crate::support::{config, deadpool, with_test_timeouts};
 #[ignore = "slow"]
 async fn all_rules_hold_through_pgbouncer() {
     let server = Arc::new(Postgres::start().unwrap());
-    let subject = |name| OnPostgres::pooled(&server, name);
+    let subject = |name| OnPostgres::pooled(&server, name, PoolMode::Transaction, open);
     assert_all_rules(subject, &[SKIPPED_RULES, &["notifications"]].concat()).await;
 }
 
@@ -100,8 +100,8 @@ impl OnPostgres {
         }
     }
 
-    fn pooled(server: &Arc<Postgres>, name: String) -> Self {
-        let pooler = PgBouncer::start(server).unwrap();
+    pub(crate) fn pooled(server: &Arc<Postgres>, name: String, mode: PoolMode, open: Open) -> Self {
+        let pooler = PgBouncer::start_as(server, ADMIN, mode).unwrap();
         Self {
             proxy: pooler.proxy().unwrap(),
             pooler: Some(pooler),

@@ -10,8 +10,10 @@ use redlocks::{
     postgres::{PostgresConfig, PostgresNode},
 };
 use redlocks_tests::{
+    backend::BackendKind,
     conformance::assert_all_rules,
-    postgres::{PgBouncer, Postgres, PostgresOptions},
+    outages::{BoxError, Outage, run_on, run_on_pgbouncer},
+    postgres::{PgBouncer, PoolMode, Postgres, PostgresOptions},
 };
 
 use super::sqlx::{
@@ -27,15 +29,25 @@ use crate::{
 fn pool(url: &str) -> PgPool {
     PgPoolOptions::new()
         .max_connections(1)
-        .connect_lazy(url)
-        .unwrap()
+        .connect_lazy_with(connect_options(url))
 }
 
-/// Opens a node with a short connect timeout. SQLx keeps retrying an unreachable server, so outage
-/// tests have to wait for the whole timeout.
-fn open_in(url: &str, schema: &str) -> PostgresNode {
+pub(super) fn connect_options(url: &str) -> PgConnectOptions {
+    // PgBouncer rejects this startup parameter.
+    url.parse::<PgConnectOptions>()
+        .unwrap()
+        .extra_float_digits(None)
+}
+
+/// Configures a short connect timeout. SQLx keeps retrying an unreachable server, so outage tests
+/// have to wait for the whole timeout.
+fn config(url: &str) -> PostgresConfig {
     let config = PostgresConfig::from(pool(url)).connect_timeout(5_000 * MS);
-    PostgresNode::new(config.response_timeout(LONG).schema(schema)).unwrap()
+    config.response_timeout(LONG)
+}
+
+fn open_in(url: &str, schema: &str) -> PostgresNode {
+    PostgresNode::new(config(url).schema(schema)).unwrap()
 }
 
 fn open(url: &str) -> PostgresNode {
@@ -51,6 +63,39 @@ async fn all_rules_hold() {
         SKIPPED_RULES,
     )
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn all_rules_hold_through_pgbouncer_in_transaction_mode() {
+    assert_all_rules_through_pgbouncer(PoolMode::Transaction).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "repeat"]
+async fn exhaustive_all_rules_hold_through_pgbouncer_in_session_mode() {
+    assert_all_rules_through_pgbouncer(PoolMode::Session).await;
+}
+
+async fn assert_all_rules_through_pgbouncer(mode: PoolMode) {
+    let server = Arc::new(Postgres::start().unwrap());
+    let open = |url: &str, schema: &str| {
+        PostgresNode::new(config(url).schema(schema).without_notifications()).unwrap()
+    };
+    let subject = |name| OnPostgres::pooled(&server, name, mode, open);
+    assert_all_rules(subject, &[SKIPPED_RULES, &["notifications"]].concat()).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn node_recovers_from_failover() {
+    let connect = async |url: String| -> Result<Arc<dyn LockNode>, BoxError> {
+        let node: Arc<dyn LockNode> = Arc::new(PostgresNode::new(pool(&url))?);
+        Ok(node)
+    };
+    let direct = run_on(BackendKind::Postgres, Outage::Failover, connect);
+    direct.await.unwrap();
+    run_on_pgbouncer(Outage::Failover, connect).await.unwrap();
 }
 
 #[tokio::test]
@@ -136,10 +181,7 @@ async fn prepared_statements_do_not_collide_behind_pooler() {
     let pooler = PgBouncer::start(&server).unwrap();
     // The clients' statements differ only in which table they use.
     let client = async |table: &str| {
-        let options = pooler.url().parse::<PgConnectOptions>().unwrap();
-        // PgBouncer rejects this startup parameter.
-        let pool = PgPoolOptions::new().connect_lazy_with(options.extra_float_digits(None));
-        let node = with_test_timeouts(PostgresConfig::from(pool).schema(table));
+        let node = with_test_timeouts(PostgresConfig::from(pool(&pooler.url())).schema(table));
         for number in 0..50 {
             assert_eq!(
                 acquire(&node, &number.to_string(), table).await,

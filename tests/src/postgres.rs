@@ -20,7 +20,7 @@ mod server;
 mod template;
 
 pub use self::{
-    pgbouncer::PgBouncer,
+    pgbouncer::{PgBouncer, PoolMode},
     server::{Postgres, PostgresOptions},
 };
 

@@ -74,7 +74,7 @@ impl InstrumentedServer for Database {
         let request = format!(r#""op":"{name}""#);
         // A statement's parameter is logged on the following line.
         let log = self.process.log();
-        let statements = log.split("execute <unnamed>: CALL").skip(1);
+        let statements = log.split(" execute ").skip(1);
         let parameters = statements.filter_map(|rest| rest.lines().nth(1));
         let count: usize = parameters
             .map(|batch| batch.matches(&request).count())

@@ -10,7 +10,7 @@ use crate::server::{
     temp_dir::TempDir,
 };
 
-/// A PgBouncer process in transaction mode. It's killed on drop, even during a panic.
+/// A PgBouncer process. It's killed on drop, even during a panic.
 #[derive(Debug)]
 pub struct PgBouncer {
     process: Child,
@@ -18,12 +18,30 @@ pub struct PgBouncer {
     dir: TempDir,
 }
 
+/// How long a client keeps its server connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PoolMode {
+    /// Until its transaction completes.
+    Transaction,
+    /// Until it disconnects.
+    Session,
+}
+
 impl PgBouncer {
-    /// Starts the pooler and waits until it accepts connections.
+    /// Starts the pooler in transaction mode and waits until it accepts connections.
     ///
     /// The pooler accepts any credentials and connects to the server as the administrator.
     pub fn start(server: &Postgres) -> Result<Self, ServerError> {
-        Self::start_with(server, &format!("user={ADMIN}"), "any")
+        Self::start_as(server, ADMIN, PoolMode::Transaction)
+    }
+
+    /// Starts a pooler that connects to the server as `role`, which must not need a password.
+    pub fn start_as(server: &Postgres, role: &str, mode: PoolMode) -> Result<Self, ServerError> {
+        let mode = match mode {
+            PoolMode::Transaction => "transaction",
+            PoolMode::Session => "session",
+        };
+        Self::start_with(server, &format!("user={role} pool_mode={mode}"), "any")
     }
 
     /// Starts a pooler that checks each client's credentials against the server's roles.
@@ -33,14 +51,14 @@ impl PgBouncer {
 
     fn start_with(
         server: &Postgres,
-        user_option: &str,
+        database_options: &str,
         auth_type: &str,
     ) -> Result<Self, ServerError> {
         let dir = TempDir::new()?;
         programs::chown_to_server(dir.path())?;
         let port = port::free().ok_or_else(port::none_free)?;
         let settings = format!(
-            "[databases]\npostgres = host=127.0.0.1 port={} {user_option}\n\
+            "[databases]\npostgres = host=127.0.0.1 port={} {database_options}\n\
              [pgbouncer]\nlisten_port = {}\nauth_type = {auth_type}\n{SETTINGS}",
             server.port(),
             port.number
