@@ -10,7 +10,8 @@ mod sqlx_client;
 #[path = "sqlx_connection.rs"]
 mod sqlx_connection;
 
-/// The only user input in the node's statements is the validated schema and table names.
-const fn statement(sql: &str) -> sqlx::AssertSqlSafe<&str> {
-    sqlx::AssertSqlSafe(sql)
+/// The only user input in the node's statements is the validated schema and table names, and the
+/// hex-encoded application name.
+fn statement(sql: &str) -> sqlx::SqlStr {
+    sqlx::SqlSafeStr::into_sql_str(sqlx::AssertSqlSafe(sql))
 }

@@ -4,7 +4,11 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlocks::{Redlock, postgres::PostgresNode, redis_rs::RedisNode};
+use redlocks::{
+    Redlock,
+    postgres::{PostgresConfig, PostgresNode},
+    redis_rs::RedisNode,
+};
 use redlocks_tests::{
     adapter::with_test_timeouts,
     postgres::Postgres,
@@ -34,7 +38,9 @@ async fn calls_stay_concurrent_on_sqlx_pool_with_30_ms_latency() {
     let server = Postgres::start().unwrap();
     let proxy = server.proxy().unwrap();
     let url = format!("postgres://postgres@127.0.0.1:{}/postgres", proxy.port());
-    let node = PostgresNode::new(PgPool::connect_lazy(&url).unwrap()).unwrap();
+    // As behind a pooler, each request takes four round trips.
+    let config = PostgresConfig::from(PgPool::connect_lazy(&url).unwrap()).without_notifications();
+    let node = PostgresNode::new(config).unwrap();
     let builder = Redlock::builder().node(node).ttl(HOUR);
     let redlock = builder.timeout(LONG).build().unwrap();
     lock_with_latency(&redlock, &proxy, 2 * 30 * MS, 400).await;

@@ -11,5 +11,9 @@ mod sqlx_pool;
 mod sqlx_pool_limits;
 
 #[allow(clippy::duplicate_mod, reason = "compiled once per SQLx version")]
+#[path = "sqlx_statements.rs"]
+mod sqlx_statements;
+
+#[allow(clippy::duplicate_mod, reason = "compiled once per SQLx version")]
 #[path = "sqlx_fencing.rs"]
 mod sqlx_fencing;

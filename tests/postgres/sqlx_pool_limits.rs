@@ -154,7 +154,7 @@ async fn job_is_marked_done_after_pool_closes() {
         pool.close().await;
         wait_for_connections(&server, 0).await;
         // Slow down the reconnect so that the first attempt to mark the job as done times out.
-        proxy.set(Direction::Replies, Flow::Delay(150 * MS));
+        proxy.set(Direction::Replies, Flow::Delay(250 * MS));
     };
     assert_eq!(locks.once("job", 1, HOUR).run(job).await.unwrap(), Some(()));
     assert!(locks.flush(FLUSH_TIMEOUT).await);
