@@ -330,12 +330,8 @@ fn job_that_ends_during_outage_is_not_repeated() {
         let links = &fleet.hosts[fleet.take_runner().unwrap()].links;
         links.iter().for_each(SimLink::partition);
         fleet.outage(MemoryNode::crash, 65);
-        let holders = fleet.cluster.nodes()[0].clone();
-        while holders
-            .keys()
-            .iter()
-            .all(|key| key.resource.as_str() != "job")
-        {
+        let keys = || fleet.cluster.nodes().iter().flat_map(MemoryNode::keys);
+        while keys().all(|key| key.resource.as_str() != "job") {
             fleet.sim.advance(Duration::from_millis(50));
         }
         links.iter().for_each(SimLink::heal);
