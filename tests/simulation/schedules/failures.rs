@@ -132,6 +132,17 @@ fn max_hold_cancels_hung_run() {
 }
 
 #[test]
+fn retry_gets_nearly_all_of_max_hold() {
+    on_each_topology(|fleet| {
+        fleet.release.configure = |schedule| schedule.max_hold(secs(10));
+        fleet.release.job_duration = secs(9);
+        fleet.history().next_fault = Some(Fault::Fail);
+        fleet.start(1);
+        fleet.assert_every_tick_finishes();
+    });
+}
+
+#[test]
 fn builder_limits_do_not_apply() {
     on_each_topology(|fleet| {
         fleet.release.builder = |builder| {

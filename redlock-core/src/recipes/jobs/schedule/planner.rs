@@ -233,8 +233,14 @@ impl Planner {
 
     /// Returns how long a retry waits under the lock before it rereads the mark. After an outage,
     /// the previous attempt may have succeeded, and its host may be about to store that.
-    pub(super) fn mark_grace(&self, due: Due) -> Duration {
-        (self.allowed_lateness(due) / 32).min(MAX_MARK_GRACE)
+    ///
+    /// The wait counts against the tick's time to start and the lock's `max_hold`, so it only takes
+    /// a small part of either.
+    pub(super) fn mark_grace(&self, due: Due, max_hold: Option<Duration>) -> Duration {
+        let available = self
+            .allowed_lateness(due)
+            .min(max_hold.unwrap_or(Duration::MAX));
+        (available / 32).min(MAX_MARK_GRACE)
     }
 
     /// Returns the latest attempt, unless a broken clock has recorded it.

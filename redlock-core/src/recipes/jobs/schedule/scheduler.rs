@@ -292,7 +292,8 @@ impl Scheduler {
                 let is_retry = self.planner.is_unfinished(due, now)
                     && self.planner.next_attempt(due, now).is_ok();
                 if is_retry {
-                    self.context.sleep(self.planner.mark_grace(due)).await;
+                    let grace = self.planner.mark_grace(due, lock.settings.max_hold);
+                    self.context.sleep(grace).await;
                 }
                 if !is_retry || !mark.read(&acquisition()?).await? {
                     return self.decide(guard, mark, snapshot, due).await;
