@@ -29,6 +29,25 @@ fn single_attempt_starts_despite_message_loss() {
 }
 
 #[test]
+fn retried_write_reaches_node_that_missed_read() {
+    on_each_topology(|fleet| {
+        let [_, second, third] = fleet.cluster.nodes() else {
+            return;
+        };
+        let [second, third] = [second, third].map(Clone::clone);
+        fleet.release.configure = |schedule| schedule.max_attempts(1);
+        fleet.start(1);
+        fleet.go_to(2 * HOUR - 100);
+        third.crash();
+        on_deleted_record(fleet, &second, move |second| {
+            second.crash();
+            third.restart();
+        });
+        fleet.assert_every_tick_finishes();
+    });
+}
+
+#[test]
 fn shutdown_does_not_come_between_record_and_job() {
     on_each_topology(|fleet| {
         fleet.release.configure = |schedule| schedule.max_attempts(1);

@@ -79,7 +79,7 @@ impl Store {
     pub(super) async fn write(
         &self,
         guard: &Guard,
-        snapshot: Snapshot,
+        mut snapshot: Snapshot,
         record: ScheduleRecord,
         ttl: Duration,
         patience: Duration,
@@ -98,6 +98,20 @@ impl Store {
                 return Err(error);
             }
             nodes.timer(retry_at).await;
+            self.add_missing_nodes(&mut snapshot).await;
+        }
+    }
+
+    /// Adds the nodes that were too slow for `snapshot`, since a majority may now need them.
+    async fn add_missing_nodes(&self, snapshot: &mut Snapshot) {
+        let known: NodeSet = snapshot.older_keys.iter().map(|key| key.node).collect();
+        if known.len() < self.nodes.count()
+            && let Ok(fresh) = self.read().await
+        {
+            let keys = fresh.older_keys.into_iter();
+            snapshot
+                .older_keys
+                .extend(keys.filter(|key| !known.contains(key.node)));
         }
     }
 
