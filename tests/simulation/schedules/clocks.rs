@@ -107,6 +107,19 @@ fn attempt_by_clock_that_is_ahead_does_not_delay_retry() {
 }
 
 #[test]
+fn early_tick_of_faster_clock_does_not_revive_exhausted_one() {
+    on_each_topology(|fleet| {
+        fleet.release.configure = |schedule| schedule.max_attempts(1);
+        fleet.release.job_duration = secs(1);
+        fleet.history().next_fault = Some(Fault::Fail);
+        fleet.start(2);
+        fleet.go_to(HOUR + 900);
+        fleet.set_skew(0, 600);
+        fleet.assert_finished_by(END, &[2 * HOUR, 3 * HOUR]);
+    });
+}
+
+#[test]
 fn host_checks_clock_again_once_it_has_lock() {
     on_each_topology(|fleet| {
         fleet.start(2);

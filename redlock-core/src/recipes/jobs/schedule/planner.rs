@@ -255,6 +255,13 @@ impl Planner {
         attempted >= Some(due.tick) && attempted > self.success.map(|success| success.tick)
     }
 
+    /// Returns `true` if an idle process has to act on the stored record. An attempt by a broken
+    /// clock would only make it forget its own tick's attempts.
+    pub(super) fn is_change(&self, stored: Option<ScheduleRecord>, now: SystemTime) -> bool {
+        let attempt = stored.and_then(|record| record.attempt);
+        stored != self.newest && attempt.is_none_or(|attempt| is_plausible(attempt.tick, now))
+    }
+
     pub(super) const fn newest(&self) -> Option<ScheduleRecord> {
         self.newest
     }

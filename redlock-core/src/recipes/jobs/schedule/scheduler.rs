@@ -248,7 +248,7 @@ impl Scheduler {
     async fn changed(&self, due: Due) {
         loop {
             self.context.sleep(self.context.poll_interval).await;
-            let is_changed = |stored| stored != self.planner.newest();
+            let is_changed = |stored| self.planner.is_change(stored, self.context.now());
             if self.context.due() != Ok(due)
                 || self.context.store.peek().await.is_ok_and(is_changed)
             {
