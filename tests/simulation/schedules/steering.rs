@@ -3,11 +3,11 @@
 
 use futures::future::join;
 use redlock_core::{Error, ResetScope, Resource, RetryOutcome, Schedule, ScheduleState};
-use redlock_testkit::{MemoryNode, SimLink};
+use redlock_testkit::SimLink;
 
 use super::{
     fleet::{END, Fault, Fleet, HOUR, on_each_topology, secs, wall_time},
-    keys::records,
+    keys::cut_runner_off_after_mark,
 };
 
 #[test]
@@ -123,25 +123,9 @@ fn retry_racing_with_success_runs_nothing() {
 }
 
 #[test]
-fn retry_sees_success_whose_host_crashed_after_setting_mark() {
+fn retry_sees_success_that_only_has_a_mark() {
     on_each_topology(|fleet| {
-        fleet.start(1);
-        fleet.go_to(HOUR + 300);
-        let process = fleet.hosts[0].process.clone();
-        let node = fleet.cluster.nodes()[0].clone();
-        let mut links = fleet.hosts[0].links.clone();
-        let nodes = fleet.cluster.nodes().to_vec();
-        fleet.sim.after_each_step(move || {
-            let has_mark =
-                |node: &&MemoryNode| node.keys().iter().any(|key| key.resource.is_mark());
-            if nodes.iter().filter(has_mark).count() > nodes.len() / 2 && !links.is_empty() {
-                links.drain(..).for_each(|link| link.partition());
-                process.freeze(secs(99 * HOUR));
-            }
-        });
-        fleet.go_to(HOUR + 800);
-        let has_no_success = |key: &redlock_testkit::Key| key.token.owner().unwrap().ends_with(',');
-        assert!(records(&node).iter().all(has_no_success));
+        cut_runner_off_after_mark(fleet);
         let admin = admin(fleet);
         assert_eq!(state(fleet, &admin), ScheduleState::Waiting);
         assert_eq!(retry(fleet, &admin), RetryOutcome::Succeeded);
@@ -189,6 +173,17 @@ fn rerun_that_fails_is_retried() {
             !reported.contains(&None),
             "an alert would fire: {reported:?}"
         );
+    });
+}
+
+#[test]
+fn runner_that_reconnects_does_not_undo_rerun() {
+    on_each_topology(|fleet| {
+        cut_runner_off_after_mark(fleet);
+        let admin = admin(fleet);
+        assert_eq!(rerun(fleet, &admin), RetryOutcome::Due);
+        fleet.hosts[0].links.iter().for_each(SimLink::heal);
+        fleet.assert_finished_by(2 * HOUR - 10, &[HOUR, HOUR]);
     });
 }
 

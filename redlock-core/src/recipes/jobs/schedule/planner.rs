@@ -110,11 +110,11 @@ impl Planner {
             newest.attempt = known.attempt;
             newest.success = newest.success.max(known.success);
         }
-        // Only a reset removes a tick's success while keeping its attempt.
-        if let Some(success) = known.success
-            && newest.unfinished_tick() == Some(success.tick)
-        {
-            self.success.take_if(|own| own.tick == success.tick);
+        // A tick that has succeeded only gets another attempt after a reset. Should that not hold,
+        // the tick's mark brings the success back.
+        if newest.attempt != known.attempt {
+            self.success
+                .take_if(|own| Some(own.tick) == newest.unfinished_tick());
         }
         self.newest = Some(newest);
     }
