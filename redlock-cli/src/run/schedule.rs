@@ -25,8 +25,9 @@ impl RunCommand<'_> {
             Err(skipped) => return Ok(skip(&self.args.name, skipped)),
         };
         let result = self.attempt(&mut scheduler, guard, run).await;
-        if result.is_err() {
-            // If a restart took the lock, it took the record too, and later calls would skip the tick.
+        let (Ok(outcome) | Err(outcome)) = &result;
+        if outcome.exit_code != ExitCode::SUCCESS {
+            // If a restart has taken the record, later calls would skip the tick instead of retrying.
             let _ = self.unless_stopped(scheduler.restore()).await;
         }
         result

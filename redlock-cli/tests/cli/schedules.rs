@@ -119,21 +119,39 @@ fn late_call_gives_up_on_running_job_quietly() {
 
 #[test]
 fn call_restores_record_that_was_lost_during_its_run() {
+    // The job's lock is lost along with the record, or isn't known to be.
+    for (lost, code) in [("*", 76), ("*schedule:*", 3)] {
+        let cron = Cron::start();
+        let job = ["--", "sh", "-c", "echo started; read line; exit 3"];
+        let mut command = cron.command(TICK, &[&RUN[..], &job].concat());
+        let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut call = command.stderr(Stdio::null()).spawn().unwrap();
+        let mut stdout = BufReader::new(call.stdout.take().unwrap());
+        stdout.read_line(&mut String::new()).unwrap();
+        cron.delete(lost);
+        // This closes the job's input.
+        assert_eq!(call.wait().unwrap().code(), Some(code));
+        assert_eq!(cron.call(HOUR, 0), FIRST_TICK);
+    }
+}
+
+#[test]
+fn late_call_succeeds_if_only_the_mark_has_the_success() {
     let cron = Cron::start();
-    let args = [
-        &RUN[..],
-        &["--", "sh", "-c", "echo started; read line; exit 3"],
-    ]
-    .concat();
-    let mut command = cron.command(TICK, &args);
-    let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut call = command.stderr(Stdio::null()).spawn().unwrap();
-    let mut stdout = BufReader::new(call.stdout.take().unwrap());
-    stdout.read_line(&mut String::new()).unwrap();
-    cron.delete("*");
-    // This closes the job's input.
-    assert_eq!(call.wait().unwrap().code(), Some(76));
-    assert_eq!(cron.call(HOUR, 0), FIRST_TICK);
+    cron.call(0, 3);
+    let tick = FIRST_TICK.trim_end();
+    let mark = [
+        "run",
+        "billing",
+        "--tick",
+        tick,
+        "--once-per=1d",
+        "--",
+        "true",
+    ];
+    assert_eq!(cron.at(TICK + 10, &mark).code, Some(0));
+    let args = [&RUN[..], &["--start-within=10m", "--", "false"]].concat();
+    assert_eq!(cron.at(TICK + HOUR, &args).code, Some(0));
 }
 
 #[test]

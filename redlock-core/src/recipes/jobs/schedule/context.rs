@@ -10,6 +10,7 @@ use super::{
     calendar::{Calendar, Due, format_tick},
     planner::{Limits, Planner},
     store::Store,
+    stored::StoredSchedule,
 };
 use crate::{
     client::Lock,
@@ -58,6 +59,10 @@ impl Context {
     /// Returns a planner that starts now, and adopts a new schedule as of `backdate` ago.
     pub(super) fn planner(&self, backdate: Duration) -> Planner {
         Planner::new(self.calendar.id(), self.limits, self.now(), backdate)
+    }
+
+    pub(super) fn stored(&self) -> Result<StoredSchedule, Error> {
+        StoredSchedule::new(&self.lock, self.name.first())
     }
 
     /// Returns the ticks on either side of the current time.

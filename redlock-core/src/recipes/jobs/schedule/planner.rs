@@ -249,10 +249,11 @@ impl Planner {
         attempt.filter(|attempt| is_plausible(attempt.tick, now))
     }
 
-    /// Returns `true` if this tick or a later one has been attempted, but hasn't succeeded.
-    pub(super) fn is_unfinished(&self, due: Due, now: SystemTime) -> bool {
-        let attempted = self.latest_attempt(now).map(|attempt| attempt.tick);
-        attempted >= Some(due.tick) && attempted > self.success.map(|success| success.tick)
+    /// Returns this tick or a later one, if it has been attempted but hasn't succeeded.
+    pub(super) fn unfinished_tick(&self, due: Due, now: SystemTime) -> Option<SystemTime> {
+        let tick = self.latest_attempt(now)?.tick;
+        let succeeded = self.success.map(|success| success.tick);
+        (tick >= due.tick && Some(tick) > succeeded).then_some(tick)
     }
 
     /// Returns `true` if an idle process has to act on the stored record. An attempt by a broken

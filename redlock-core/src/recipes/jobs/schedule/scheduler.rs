@@ -181,7 +181,7 @@ impl Scheduler {
                 Err(_) => self.context.sleep(ERROR_DELAY).await,
             }
         };
-        let is_unfinished = self.planner.is_unfinished(due, self.context.now());
+        let is_unfinished = self.is_unfinished(due).await?;
         let is_passed_over = matches!(reason, Skip::BeforeAdoption | Skip::TooLate);
         Ok(Err(Skipped {
             reason,
@@ -243,6 +243,15 @@ impl Scheduler {
         Ok(())
     }
 
+    /// Returns `true` if this tick or a later one has been attempted, and has neither a success in
+    /// the record nor a mark. A host that has lost its lock only sets the mark.
+    async fn is_unfinished(&self, due: Due) -> Result<bool, Error> {
+        match self.planner.unfinished_tick(due, self.context.now()) {
+            Some(tick) => Ok(!self.context.stored()?.is_marked(tick).await?),
+            None => Ok(false),
+        }
+    }
+
     /// Resolves once the stored record or the time zone's rules have changed. Each poll is a single
     /// request, and an outage is left for the next tick to report.
     async fn changed(&self, due: Due) {
@@ -289,7 +298,7 @@ impl Scheduler {
                 let snapshot = self.context.store.read().await?;
                 self.observe(snapshot.record);
                 let now = self.context.now();
-                let is_retry = self.planner.is_unfinished(due, now)
+                let is_retry = self.planner.unfinished_tick(due, now).is_some()
                     && self.planner.next_attempt(due, now).is_ok();
                 if is_retry {
                     let grace = self.planner.mark_grace(due, lock.settings.max_hold);

@@ -102,7 +102,7 @@ impl Observation {
     /// Reads the record, the lock and the mark. In this order, an attempt that succeeds in between
     /// can't look like a failure.
     pub(super) async fn read(context: &Context) -> Result<Self, Error> {
-        let stored = StoredSchedule::new(&context.lock, context.name.first())?;
+        let stored = context.stored()?;
         let record = stored.record().await?;
         let now = context.now();
         let due = context.calendar.due(now)?;
