@@ -2,6 +2,8 @@
 
 mod schedule;
 
+use std::time::Duration;
+
 use futures::{StreamExt, TryStreamExt, stream};
 use redlock_core::ResetScope;
 use redlocks::{
@@ -10,12 +12,14 @@ use redlocks::{
     node::{NodeError, Resource, Token},
 };
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use crate::{
     admin::{inspect_parts, is_name_rejected, redlock},
     args::{Common, Reset},
     outcome::{ExitCode, MAX_MESSAGE_LEN, Outcome, single_line},
     overview::{for_tick, has_foreign_key},
+    schedule::read as read_record,
 };
 
 pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outcome> {
@@ -93,10 +97,18 @@ async fn clear_attempts(redlock: &Redlock, name: &Resource) -> Result<Outcome, O
 /// Forgets a job's last success, going by its schedule's record or its most recent mark, whichever
 /// is newer.
 async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, Outcome> {
-    let mut record = redlock.stored_schedule(name)?.record().await?;
-    let mark = newest_mark(redlock, name).await;
-    // A schedule doesn't depend on the permission to list keys, so a failed search can wait.
-    if let Ok(Some(mark)) = &mark
+    let mut mark = None;
+    let search = find_newest_mark(redlock, name, &mut mark);
+    let mut record = None;
+    if read_record(redlock, name).await?.is_none() {
+        search.await?;
+    } else {
+        // A schedule depends on neither the permission nor the time to search all keys.
+        let _ = timeout(MARK_SEARCH_TIMEOUT, search).await;
+        // A tick may have finished in the meantime.
+        record = read_record(redlock, name).await?;
+    }
+    if let Some(mark) = &mark
         && let Some(holder) = mark.holder()
     {
         record = record.and_then(|record| record.with_mark(mark.resource(), holder));
@@ -104,7 +116,7 @@ async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, O
     if let Some(record) = record {
         return schedule::reset(redlock, name, record, ResetScope::Any).await;
     }
-    let mark = mark?.ok_or_else(|| not_held(format!("no run is recorded for {name:?}")))?;
+    let mark = mark.ok_or_else(|| not_held(format!("no run is recorded for {name:?}")))?;
     let reset = redlock.clear_mark(mark.resource()).await?;
     let run = match mark.holder().and_then(Holder::held_for) {
         Some(elapsed) => format!("the run that completed {} ago", HumanDuration(elapsed)),
@@ -115,7 +127,12 @@ async fn clear_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, O
     Ok(summarize(redlock, &text, &[reset]).detail("tick", mark.resource().mark_tick()))
 }
 
-async fn newest_mark(redlock: &Redlock, name: &Resource) -> Result<Option<ListedLock>, Outcome> {
+/// Searches for a job's marks, and keeps the most recent one so far in `newest`.
+async fn find_newest_mark(
+    redlock: &Redlock,
+    name: &Resource,
+    newest: &mut Option<ListedLock>,
+) -> Result<(), Outcome> {
     let age = |mark: &ListedLock| {
         (
             mark.holder().and_then(Holder::acquired_at),
@@ -123,15 +140,14 @@ async fn newest_mark(redlock: &Redlock, name: &Resource) -> Result<Option<Listed
         )
     };
     let mut marks = redlock.list(name.mark_prefix())?;
-    let mut newest = None;
     while let Some(mark) = marks
         .try_next()
         .await
         .map_err(|error| node_failed(&error))?
     {
-        newest = newest.into_iter().chain([mark]).max_by_key(age);
+        *newest = newest.take().into_iter().chain([mark]).max_by_key(age);
     }
-    Ok(newest)
+    Ok(())
 }
 
 fn node_failed(error: &NodeError) -> Outcome {
@@ -196,3 +212,6 @@ fn no_quorum(message: impl ToString) -> Outcome {
 /// permits concurrently would time out on a slow link. This limit still covers all of a writer's
 /// keys in one batch.
 const MAX_CONCURRENT_RESETS: usize = Part::READERS;
+
+/// How long to look for a mark that is newer than a schedule's record.
+const MARK_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);

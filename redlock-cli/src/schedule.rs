@@ -1,12 +1,27 @@
-//! Describes a schedule's record, for `status` and `list`.
+//! Reads and describes a schedule's record, for `status`, `list` and `reset`.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use redlock_core::{ScheduleRecord, format_tick};
-use redlocks::admin::{Holder, HumanDuration};
+use redlocks::{
+    Error, Redlock,
+    admin::{Holder, HumanDuration},
+    node::Resource,
+};
 use serde_json::{Value, json};
 
 use crate::duration::as_millis;
+
+/// Reads the record of a name that may not be a schedule, so the user needn't have access to it.
+pub(crate) async fn read(
+    redlock: &Redlock,
+    name: &Resource,
+) -> Result<Option<ScheduleRecord>, Error> {
+    match redlock.stored_schedule(name)?.record().await {
+        Err(error) if !error.is_transient() => Ok(None),
+        result => result,
+    }
+}
 
 /// Describes the last success and the latest attempt. `holder` has the job's lock.
 pub(crate) fn describe(record: &ScheduleRecord, holder: Option<&Holder>) -> String {
@@ -16,10 +31,7 @@ pub(crate) fn describe(record: &ScheduleRecord, holder: Option<&Holder>) -> Stri
             ago(success.finished_at()),
             format_tick(success.tick())
         ),
-        None => format!(
-            "no run has succeeded since the schedule was adopted {}",
-            ago(record.adopted_at)
-        ),
+        None => format!("adopted {}, no success is recorded", ago(record.adopted_at)),
     };
     let Some(attempt) = record
         .attempt

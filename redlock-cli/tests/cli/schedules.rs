@@ -340,6 +340,31 @@ fn status_and_reset_use_newer_of_record_and_mark() {
 }
 
 #[test]
+fn reset_last_run_only_needs_access_to_keys_of_its_kind_of_job() {
+    let cron = Cron::start();
+    let restrict = |rules: &[&str]| {
+        for server in cron.cli.servers.iter() {
+            server
+                .cmd::<()>(&[&["ACL", "SETUSER", "default"], rules].concat())
+                .unwrap();
+        }
+    };
+    cron.call(0, 0);
+    cron.at(
+        TICK,
+        &["run", "a", "--tick=1", "--once-per=1d", "--", "true"],
+    );
+    for (name, rules) in [
+        ("billing", &["-scan"][..]),
+        ("a", &["+scan", "resetkeys", "~a", "~a#redlocks:done:*"]),
+    ] {
+        restrict(rules);
+        let reset = cron.at(TICK + 10, &["reset", name, "--last-run"]);
+        assert_eq!(reset.code, Some(0), "{reset:?}");
+    }
+}
+
+#[test]
 fn call_that_is_too_late_does_not_wait_for_lock() {
     let cron = Cron::start();
     cron.call(0, 0);

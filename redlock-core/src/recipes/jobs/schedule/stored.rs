@@ -103,10 +103,13 @@ impl StoredSchedule {
             ResetScope::Unfinished => record.unfinished_tick(),
             ResetScope::Any => record.success.map(|success| success.tick),
         };
+        if self.is_running(record).await? {
+            return Ok(record
+                .unfinished_tick()
+                .map(|tick| (tick, RetryOutcome::Running)));
+        }
         let Some(tick) = tick else { return Ok(None) };
-        let outcome = if self.is_running(record).await? {
-            RetryOutcome::Running
-        } else if record.attempt.is_some_and(|attempt| attempt.tick > tick) {
+        let outcome = if record.attempt.is_some_and(|attempt| attempt.tick > tick) {
             RetryOutcome::TooLate
         } else {
             self.reset(record, tick, scope, DEFAULT_RETENTION).await?
