@@ -45,6 +45,8 @@ pub(crate) enum Action {
     Read,
     Extend,
     Release,
+    /// Read keys without locking them.
+    Inspect,
     /// Check that the nodes can be used.
     Check,
 }
@@ -137,6 +139,7 @@ impl Report {
             Action::Acquire | Action::Read => "acquire",
             Action::Extend => "extend",
             Action::Release => "release",
+            Action::Inspect => "read",
             Action::Check => return "use the nodes".to_owned(),
         };
         format!("{action} {:?}", self.resources)
@@ -209,7 +212,7 @@ impl Report {
                 Action::Acquire | Action::Read => "granted",
                 Action::Extend => "extended",
                 Action::Release => "released",
-                Action::Check => "usable",
+                Action::Check | Action::Inspect => "usable",
             };
             let granted = self.granted();
             let nodes = quorum.node_count();

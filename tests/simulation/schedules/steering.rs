@@ -3,7 +3,7 @@
 
 use futures::future::join;
 use redlock_core::{Error, ResetScope, Resource, RetryOutcome, Schedule, ScheduleState};
-use redlock_testkit::SimLink;
+use redlock_testkit::{MemoryNode, SimLink};
 
 use super::{
     fleet::{END, Fault, Fleet, HOUR, on_each_topology, secs, wall_time},
@@ -44,6 +44,17 @@ fn status_follows_tick_that_fails_and_then_succeeds() {
         assert_eq!(state(fleet, &admin), ScheduleState::Due);
         let impatient = admin.start_within(secs(300));
         assert_eq!(state(fleet, &impatient), ScheduleState::Missed);
+    });
+}
+
+#[test]
+fn status_fails_without_quorum() {
+    on_each_topology(|fleet| {
+        let admin = admin(fleet);
+        fleet.cluster.nodes().iter().for_each(MemoryNode::crash);
+        let error = fleet.sim.block_on(admin.status()).unwrap_err();
+        let is_read = error.to_string().starts_with(r#"could not read "job""#);
+        assert!(is_read && error.is_transient(), "{error}");
     });
 }
 
