@@ -1,7 +1,7 @@
 //! Parses cron expressions, and explains how to correct the forms that people commonly mistype or
 //! bring from other schedulers.
 
-use std::ops::RangeInclusive;
+use std::{mem, ops::RangeInclusive};
 
 use croner::{
     Cron,
@@ -18,21 +18,21 @@ pub(super) fn parse(expression: &str) -> Result<Cron, ConfigError> {
             "the cron expression {expression} is invalid: {problem}"
         ))
     };
-    let mut draft = Draft {
-        fields: expression.split_whitespace().map(str::to_owned).collect(),
-        problems: Vec::new(),
-    };
-    draft.remove_time_zone();
-    draft.remove_year().map_err(invalid)?;
-    draft.name_quartz_weekdays();
-    draft.correct_entries().map_err(invalid)?;
-    let corrected = draft.fields.join(" ");
-    let cron = parse_strictly(&corrected).map_err(invalid)?;
+    let draft = Draft::correct(expression).map_err(invalid)?;
+    let cron = parse_strictly(&draft.text()).map_err(invalid)?;
     if draft.problems.is_empty() {
         return Ok(cron);
     }
     let problems = draft.problems.join(", and ");
-    Err(invalid(format!("{problems}: use {}", Quoted(&corrected))))
+    let mut remedy = format!("use {}", Quoted(&draft.text()));
+    if draft.problems.iter().any(|it| it == AMBIGUOUS_WEEKDAYS) {
+        let as_cron = Draft::correct(&expression.replace('?', "*")).map_err(invalid)?;
+        remedy += &format!(
+            " if 1 is Sunday, as in Quartz, or {} if it's Monday, as in cron and Spring",
+            Quoted(&as_cron.text())
+        );
+    }
+    Err(invalid(format!("{problems}: {remedy}")))
 }
 
 /// An expression that is being corrected, without changing the times that its author meant.
@@ -53,6 +53,25 @@ struct Field {
 }
 
 impl Draft {
+    /// Fails if the expression has a mistake for which there is no equivalent.
+    fn correct(expression: &str) -> Result<Self, String> {
+        let mut draft = Self {
+            fields: expression.split_whitespace().map(str::to_owned).collect(),
+            problems: Vec::new(),
+        };
+        draft.remove_time_zone();
+        draft.remove_year()?;
+        if matches!(&draft.fields[..], [.., day, _, _] if day == "?") && draft.name_weekdays() {
+            draft.report(AMBIGUOUS_WEEKDAYS);
+        }
+        draft.correct_entries()?;
+        Ok(draft)
+    }
+
+    fn text(&self) -> String {
+        self.fields.join(" ")
+    }
+
     fn remove_time_zone(&mut self) {
         let variable = self.fields.first().and_then(|first| first.split_once('='));
         if let Some(("CRON_TZ" | "TZ", zone)) = variable {
@@ -85,8 +104,9 @@ impl Draft {
         self.fields.pop();
         self.report("there is no field for the year");
         if self.fields.len() == 5 {
-            // Like Quartz, EventBridge counts from Sunday.
-            self.name_weekdays();
+            if self.name_weekdays() {
+                self.report("weekday 1 is Sunday in EventBridge but Monday in cron");
+            }
             for field in &mut self.fields {
                 *field = field.replace('?', "*");
             }
@@ -94,16 +114,11 @@ impl Draft {
         Ok(())
     }
 
-    fn name_quartz_weekdays(&mut self) {
-        if matches!(&self.fields[..], [_, _, _, day, _, _] if day == "?") {
-            self.name_weekdays();
-        }
-    }
-
-    /// Replaces the numbers in the last field with the weekdays that Quartz means by them.
-    fn name_weekdays(&mut self) {
+    /// Replaces the numbers in the last field with the weekdays that Quartz means by them. Returns
+    /// `true` if there were any.
+    fn name_weekdays(&mut self) -> bool {
         let Some(field) = self.fields.last_mut() else {
-            return;
+            return false;
         };
         let mut named = String::new();
         for character in field.chars() {
@@ -112,17 +127,11 @@ impl Draft {
             match character.to_digit(10).filter(|_| is_weekday) {
                 Some(number @ 1..=7) => named += &WEEKDAY.label(number - 1),
                 // Quartz has no such weekday, so this is cron's numbering.
-                Some(_) => return,
+                Some(_) => return false,
                 None => named.push(character),
             }
         }
-        if named != *field {
-            *field = named;
-            self.report(
-                "weekdays next to ? need their names, because 1 is Monday in cron and Spring but \
-                 Sunday in Quartz, whose meaning is assumed here",
-            );
-        }
+        mem::replace(field, named) != *field
     }
 
     fn correct_entries(&mut self) -> Result<(), String> {
@@ -161,6 +170,7 @@ impl Draft {
         }
         let range = match field.value(range) {
             _ if !entry.contains('/') => return Ok(entry.to_owned()),
+            Some(start) if start == *values.start() => "*".to_owned(),
             Some(start) => format!("{}-{}", field.label(start), field.label(*values.end())),
             None if range.is_empty() => "*".to_owned(),
             None => return Ok(entry.to_owned()),
@@ -184,13 +194,16 @@ impl Field {
         if end.eq_ignore_ascii_case("SUN") {
             return None;
         }
-        let (start, end) = (self.value(start)?, self.value(end)?);
+        // A range can also start right after the field, as on day 7 or in hour 24.
+        let after = start.parse().ok().filter(|it| *it == self.values.end() + 1);
+        let (start, end) = (self.value(start).or(after)?, self.value(end)?);
         if start <= end {
             return None;
         }
         let parts = [start..=*self.values.end(), *self.values.start()..=end];
         let entries: Vec<_> = if step == 1 {
-            parts.iter().map(|part| self.span(part)).collect()
+            let parts = parts.iter().filter(|part| !part.is_empty());
+            parts.map(|part| self.span(part)).collect()
         } else {
             let values = parts.into_iter().flatten().step_by(step);
             values.map(|value| self.label(value)).collect()
@@ -256,8 +269,11 @@ fn has_ambiguous_days(cron: &Cron) -> bool {
 const FORMS: &str = "use five fields (minute, hour, day, month and weekday), six with the second \
     first, or one of @hourly, @daily, @weekly, @monthly and @yearly";
 
+const AMBIGUOUS_WEEKDAYS: &str = "weekday numbers are ambiguous after ?";
+
 const AMBIGUOUS_DAYS: &str = "cron implementations disagree on a step like */2 when both day \
-    fields are restricted, so write it as a range like 1-31/2 to run when either field matches";
+    fields are restricted, so write it as a range like 1-31/2 or SUN-SAT/2 to run when either \
+    field matches";
 
 const FIELDS: [Field; 6] = [
     Field {
@@ -319,33 +335,43 @@ mod tests {
     #[test]
     fn other_dialects_are_refused_with_an_equivalent() {
         for (expression, cause, equivalent) in [
-            ("0 45 5 ? * 2-6", "Sunday in Quartz", "0 45 5 ? * MON-FRI"),
-            ("0 0 9 ? * 1,7", "Sunday in Quartz", "0 0 9 ? * SUN,SAT"),
-            ("0 0 9 ? * 6#3", "Sunday in Quartz", "0 0 9 ? * FRI#3"),
-            ("0 0 9 ? * 6L", "Sunday in Quartz", "0 0 9 ? * FRIL"),
-            ("0 0 9 ? * MON-6", "Sunday in Quartz", "0 0 9 ? * MON-FRI"),
-            ("0 0 9 ? * 2/2", "Sunday in Quartz", "0 0 9 ? * MON-SAT/2"),
+            ("0 45 5 ? * 2-6", "ambiguous", "0 45 5 ? * MON-FRI"),
+            ("0 0 9 ? * 1,7", "ambiguous", "0 0 9 ? * SUN,SAT"),
+            ("0 0 9 ? * 6#3", "ambiguous", "0 0 9 ? * FRI#3"),
+            ("0 0 9 ? * 6L", "ambiguous", "0 0 9 ? * FRIL"),
+            ("0 0 9 ? * MON-6", "ambiguous", "0 0 9 ? * MON-FRI"),
+            ("0 0 9 ? * 2/2", "ambiguous", "0 0 9 ? * MON-SAT/2"),
             ("0 0 9 ? * 6-2", "wrap", "0 0 9 ? * FRI-SAT,SUN-MON"),
             ("0 9 * * FRI-MON", "wrap", "0 9 * * FRI-SAT,SUN-MON"),
+            ("0 9 * * 7-4", "wrap", "0 9 * * SUN-THU"),
+            ("0 9 ? * 2-6", "ambiguous", "0 9 ? * MON-FRI"),
             ("0 9 * * 6-0", "wrap", "0 9 * * SAT,SUN"),
             ("0 22-2 * * *", "wrap", "0 22-23,0-2 * * *"),
             ("0 12,21-4/2 * * *", "wrap", "0 12,21,23,1,3 * * *"),
             ("0 0 1 nov-feb *", "wrap", "0 0 1 NOV-DEC,JAN-FEB *"),
             ("5/15 * * * *", "a range before it", "5-59/15 * * * *"),
             ("/15 * * * *", "a range before it", "*/15 * * * *"),
-            ("0 0/5 * * * ?", "a range before it", "0 0-59/5 * * * ?"),
+            ("0 0/5 * * * ?", "a range before it", "0 */5 * * * ?"),
             ("CRON_TZ=Asia/Tokyo 0 9 * * *", "--time-zone", "0 9 * * *"),
             ("TZ=Asia/Tokyo @daily", "Asia/Tokyo", "@daily"),
             ("0 9 * * ? *", "the year", "0 9 * * *"),
-            ("0/10 9 ? * 2-6 *", "the year", "0-59/10 9 * * MON-FRI"),
+            ("0/10 9 ? * 2-6 *", "the year", "*/10 9 * * MON-FRI"),
             ("0 0 9 * * ? *", "the year", "0 0 9 * * ?"),
         ] {
             let message = error(expression);
-            let remedy = format!("use {equivalent:?}");
+            let remedy = format!(": use {equivalent:?}");
             assert!(message.contains(cause), "{message}");
-            assert!(message.ends_with(&remedy), "{message}");
+            assert!(message.contains(&remedy), "{message}");
             parse(equivalent).unwrap();
         }
+    }
+
+    #[test]
+    fn ambiguous_weekdays_get_both_readings() {
+        let message = error("0 0/5 9 ? * 1-5");
+        let expected =
+            r#""0 */5 9 ? * SUN-THU" if 1 is Sunday, as in Quartz, or "0 */5 9 * * 1-5" if"#;
+        assert!(message.contains(expected), "{message}");
     }
 
     #[test]
@@ -381,7 +407,6 @@ mod tests {
             "0 0 * * */7",
             "0 9 * * FRI-SUN",
             "0 9 * * 5-7",
-            "0 9 ? * 1-5",
             "0 0 9 * * 2-6",
             "0 0 9 ? * 0,6",
             "0 0 9 ? * MON#2",
