@@ -91,26 +91,6 @@ impl SqlxConnection {
         }
         rows
     }
-
-    /// Without the transaction, a pooler could end up executing a statement that another client
-    /// prepared between our two round trips.
-    async fn call_in_transaction(
-        &mut self,
-        sql: &str,
-        parameter: &str,
-    ) -> Result<String, ClientError> {
-        self.script(BEGIN).await?;
-        let query = sqlx::query_scalar(statement(sql))
-            .bind(parameter)
-            .persistent(false);
-        let result = query
-            .fetch_one(&mut self.connection)
-            .await
-            .map_err(into_query_error);
-        // If the statement failed, `COMMIT` rolls back.
-        let committed = self.script("COMMIT").await;
-        result.and_then(|responses| committed.map(|_| responses))
-    }
 }
 
 #[async_trait]
@@ -130,6 +110,26 @@ impl Connection for SqlxConnection {
             }
         }
         self.call_in_transaction(sql, parameter).await
+    }
+
+    /// Without the transaction, a pooler could end up executing a statement that another client
+    /// prepared between our two round trips.
+    async fn call_in_transaction(
+        &mut self,
+        sql: &str,
+        parameter: &str,
+    ) -> Result<String, ClientError> {
+        self.script(BEGIN).await?;
+        let query = sqlx::query_scalar(statement(sql))
+            .bind(parameter)
+            .persistent(false);
+        let result = query
+            .fetch_one(&mut self.connection)
+            .await
+            .map_err(into_query_error);
+        // If the statement failed, `COMMIT` rolls back.
+        let committed = self.script("COMMIT").await;
+        result.and_then(|responses| committed.map(|_| responses))
     }
 
     async fn script(&mut self, sql: &str) -> Result<Option<String>, ClientError> {

@@ -36,6 +36,18 @@ async fn request_takes_one_round_trip_directly_and_four_through_a_pooler() {
     }
 }
 
+/// Without the client's separate `COMMIT`, a delayed reset could remove a later holder's lock.
+#[tokio::test]
+async fn reset_is_sent_in_a_transaction() {
+    let server = start();
+    let route = Route::new(&server, ADMIN, None);
+    let node = with_test_timeouts(pool(&route.url));
+    let reset = async || drop(node.reset(&resource("r")).await.unwrap());
+    acquire(&node, "r", "mine").await;
+    assert_eq!(route.round_trips(reset).await, 4);
+    assert_eq!(acquire(&node, "r", "other").await, Vote::granted());
+}
+
 #[tokio::test]
 async fn check_for_a_pooler_takes_no_round_trip_of_its_own() {
     // The startup message and the handshake precede the request.
