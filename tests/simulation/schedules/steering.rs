@@ -154,6 +154,23 @@ fn retry_is_refused_once_it_is_too_late() {
 }
 
 #[test]
+fn rerun_that_gets_lock_too_late_keeps_success() {
+    on_each_topology(|fleet| {
+        let admin = finish_tick(fleet).start_within(secs(1000));
+        let (redlock, ..) = fleet.add_host();
+        fleet.go_to(HOUR + 998);
+        let guard = fleet.sim.block_on(redlock.lock("job").acquire()).unwrap();
+        let release = async {
+            fleet.sim.sleep(secs(3)).await;
+            guard.release().await
+        };
+        let (outcome, _) = fleet.sim.block_on(join(admin.rerun(), release));
+        assert_eq!(outcome.unwrap(), RetryOutcome::TooLate);
+        assert_eq!(state(fleet, &admin), ScheduleState::Waiting);
+    });
+}
+
+#[test]
 fn only_rerun_starts_tick_from_before_adoption() {
     for hosts_first in [3, 0] {
         on_each_topology(|fleet| {

@@ -7,7 +7,7 @@ use super::{
     context::Context,
     planner::{Planner, Skip},
     record::{RunAttempt, RunSuccess},
-    stored::{ResetScope, RetryOutcome, StoredSchedule},
+    stored::{ResetRequest, ResetScope, RetryOutcome, StoredSchedule},
 };
 use crate::outcome::Error;
 
@@ -32,7 +32,7 @@ pub enum ScheduleState {
     /// the schedule was adopted.
     #[display("waiting for the next tick")]
     Waiting,
-    /// An attempt at the latest tick may start now. If this lasts for longer than the
+    /// An attempt at the latest tick may start now. If this lasts more than a few seconds beyond the
     /// [poll interval](super::Schedule::poll_interval), check that a process runs the schedule.
     #[display("due")]
     Due,
@@ -50,7 +50,8 @@ pub enum ScheduleState {
     /// The latest tick has failed, and has used up its attempts or its time to start.
     #[display("failed")]
     Failed,
-    /// No process attempted the latest tick [in time](super::Schedule::start_within).
+    /// No process started the latest tick [in time](super::Schedule::start_within), or none did
+    /// after it was given fresh attempts.
     #[display("missed")]
     Missed,
 }
@@ -151,9 +152,14 @@ impl Observation {
             _ if *now >= planner.deadline(*due) => RetryOutcome::TooLate,
             (Ok(()), _) if !self.is_attempted() => RetryOutcome::Due,
             _ => {
-                let seen = planner.newest().unwrap_or(planner.record(None));
-                let ttl = context.record_ttl(*due);
-                self.stored.reset(seen, due.tick, scope, ttl).await?
+                let request = ResetRequest {
+                    seen: planner.newest().unwrap_or(planner.record(None)),
+                    tick: due.tick,
+                    scope,
+                    deadline: Some(planner.deadline(*due)),
+                    ttl: context.record_ttl(*due),
+                };
+                self.stored.reset(&request).await?
             }
         };
         Ok(outcome)

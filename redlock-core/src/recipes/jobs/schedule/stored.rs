@@ -54,6 +54,18 @@ pub enum ResetScope {
     Any,
 }
 
+/// A decision to give a tick fresh attempts, made without the job's lock.
+pub(super) struct ResetRequest {
+    /// The record that the decision rests on. If the nodes have none, this one is stored.
+    pub(super) seen: ScheduleRecord,
+    pub(super) tick: SystemTime,
+    pub(super) scope: ResetScope,
+    /// When the tick can no longer start, if the caller knows that.
+    pub(super) deadline: Option<SystemTime>,
+    /// How long a new record lasts.
+    pub(super) ttl: Duration,
+}
+
 /// A schedule's record, lock and marks on the nodes.
 #[derive(Debug)]
 pub struct StoredSchedule {
@@ -112,7 +124,14 @@ impl StoredSchedule {
         let outcome = if record.attempt.is_some_and(|attempt| attempt.tick > tick) {
             RetryOutcome::TooLate
         } else {
-            self.reset(record, tick, scope, DEFAULT_RETENTION).await?
+            let request = ResetRequest {
+                seen: record,
+                tick,
+                scope,
+                deadline: None,
+                ttl: DEFAULT_RETENTION,
+            };
+            self.reset(&request).await?
         };
         Ok(Some((tick, outcome)))
     }
@@ -141,20 +160,13 @@ impl StoredSchedule {
         mark.read(&self.lock.acquisition(self.lock.spec()?)).await
     }
 
-    /// Gives the tick fresh attempts, provided that the latest attempt is still the one in `seen`.
-    /// If the nodes have no record, `seen` becomes one, and lasts for `ttl`.
-    pub(super) async fn reset(
-        &self,
-        seen: ScheduleRecord,
-        tick: SystemTime,
-        scope: ResetScope,
-        ttl: Duration,
-    ) -> Result<RetryOutcome, Error> {
+    /// Gives the tick fresh attempts, unless the request has become outdated.
+    pub(super) async fn reset(&self, request: &ResetRequest) -> Result<RetryOutcome, Error> {
         let guard = match self.lock.acquire().await {
             Err(error) if error.is_contended() => return Ok(RetryOutcome::Running),
             guard => guard?,
         };
-        let outcome = self.reset_with(&guard, seen, tick, scope, ttl).await;
+        let outcome = self.reset_with(&guard, request).await;
         guard.release().await;
         outcome
     }
@@ -162,11 +174,11 @@ impl StoredSchedule {
     async fn reset_with(
         &self,
         guard: &Guard,
-        seen: ScheduleRecord,
-        tick: SystemTime,
-        scope: ResetScope,
-        ttl: Duration,
+        request: &ResetRequest,
     ) -> Result<RetryOutcome, Error> {
+        let ResetRequest {
+            seen, tick, scope, ..
+        } = *request;
         let snapshot = self.store.read().await?;
         let mut record = snapshot.record.unwrap_or(seen);
         // A simultaneous call may have got here first, and its run must not be repeated.
@@ -176,6 +188,10 @@ impl StoredSchedule {
                 true => RetryOutcome::Due,
                 false => RetryOutcome::Running,
             });
+        }
+        let now = self.lock.runtime().wall_clock();
+        if request.deadline.is_some_and(|deadline| now >= deadline) {
+            return Ok(RetryOutcome::TooLate);
         }
         let success = record.success.take_if(|success| success.tick == tick);
         if success.is_some() || self.is_marked(tick).await? {
@@ -187,7 +203,6 @@ impl StoredSchedule {
             let mark = self.name.tick_mark(&format_tick(tick));
             let _ = Redlock { client }.clear_mark(&mark).await?;
         }
-        let now = self.lock.runtime().wall_clock();
         record.attempt = Some(RunAttempt {
             tick,
             number: 0,
@@ -195,7 +210,7 @@ impl StoredSchedule {
         });
         // Going by the clock outranks any record that the nodes have lost, but a host remembers.
         let record = record.replacing(snapshot.record, now);
-        let ttl = snapshot.remaining.unwrap_or(ttl);
+        let ttl = snapshot.remaining.unwrap_or(request.ttl);
         let write = self
             .store
             .write(guard, snapshot, record, ttl, Duration::ZERO);
