@@ -27,7 +27,8 @@ impl RunCommand<'_> {
         let result = self.attempt(&mut scheduler, guard, run).await;
         let (Ok(outcome) | Err(outcome)) = &result;
         if outcome.exit_code != ExitCode::SUCCESS {
-            // If a restart has taken the record, later calls would skip the tick instead of retrying.
+            // If a restart has taken the record, later calls would skip the tick instead of
+            // retrying.
             let _ = self.unless_stopped(scheduler.restore()).await;
         }
         result

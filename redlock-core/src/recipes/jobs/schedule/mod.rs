@@ -361,9 +361,9 @@ impl<G> Schedule<G> {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`status`](Self::status), or [`Error::MarkNotCleared`] if the tick
-    /// has succeeded and any node is down. After an error, the tick may or may not run again, so
-    /// check its status before you repeat the call.
+    /// Returns the same errors as [`status`](Self::status), or [`Error::MarkNotCleared`] if the
+    /// tick has succeeded and any node is down. After an error, the tick may or may not run again,
+    /// so check its status before you repeat the call.
     ///
     /// # Cancel safety
     ///

@@ -148,8 +148,8 @@ impl ScheduleRecord {
         self.unfinished_tick().is_some() && attempt.zip(holder).is_some_and(is_runner)
     }
 
-    /// Combines the record with the job's newest mark, which `holder` has set. Returns `None` if the
-    /// mark is newer and not the schedule's own, as after a job has gone back to `once`.
+    /// Combines the record with the job's newest mark, which `holder` has set. Returns `None` if
+    /// the mark is newer and not the schedule's own, as after a job has gone back to `once`.
     #[must_use]
     pub fn with_mark(mut self, mark: &Resource, holder: &Holder) -> Option<Self> {
         let is_marked = |tick: &SystemTime| mark.mark_tick() == Some(&format_tick(*tick));

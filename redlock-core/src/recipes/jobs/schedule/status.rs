@@ -32,8 +32,8 @@ pub enum ScheduleState {
     /// the schedule was adopted.
     #[display("waiting for the next tick")]
     Waiting,
-    /// An attempt at the latest tick may start now. If this lasts more than a few seconds beyond the
-    /// [poll interval](super::Schedule::poll_interval), check that a process runs the schedule.
+    /// An attempt at the latest tick may start now. If this lasts more than a few seconds beyond
+    /// the [poll interval](super::Schedule::poll_interval), check that a process runs the schedule.
     #[display("due")]
     Due,
     /// An attempt is in progress, possibly for an earlier tick. After a crash, this lasts until the
@@ -75,8 +75,8 @@ impl ScheduleStatus {
 
     /// Returns the last tick that has succeeded.
     ///
-    /// The record only holds one success, so after a [`rerun`](super::Schedule::rerun) of that tick,
-    /// this is `None` until the job succeeds again.
+    /// The record only holds one success, so after a [`rerun`](super::Schedule::rerun) of that
+    /// tick, this is `None` until the job succeeds again.
     pub const fn last_success(&self) -> Option<RunSuccess> {
         self.last_success
     }

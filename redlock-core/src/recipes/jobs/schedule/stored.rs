@@ -21,7 +21,8 @@ use crate::{
 };
 
 /// The result of [`Schedule::retry`](super::Schedule::retry) or
-/// [`Schedule::rerun`](super::Schedule::rerun). Unless it's [`Due`](Self::Due), nothing has changed.
+/// [`Schedule::rerun`](super::Schedule::rerun). Unless it's [`Due`](Self::Due), nothing has
+/// changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[must_use = "the tick only runs again if the outcome is `Due`"]
 #[non_exhaustive]

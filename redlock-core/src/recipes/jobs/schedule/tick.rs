@@ -46,7 +46,8 @@ impl<G> Tick<G> {
     /// Returns the date of the scheduled time in the schedule's
     /// [time zone](super::Schedule::time_zone), such as `2027-02-01`.
     ///
-    /// The date in UTC can differ: at midnight on February 1 in Berlin, it's still January 31 in UTC.
+    /// The date in UTC can differ: at midnight on February 1 in Berlin, it's still January 31 in
+    /// UTC.
     pub fn date(&self) -> &str {
         &self.date
     }
@@ -54,7 +55,8 @@ impl<G> Tick<G> {
     /// Returns the number of this attempt across all processes, starting at 1.
     ///
     /// The count starts over after [`retry`](super::Schedule::retry) or
-    /// [`rerun`](super::Schedule::rerun), so 1 doesn't prove that the job has never run for this tick.
+    /// [`rerun`](super::Schedule::rerun), so 1 doesn't prove that the job has never run for this
+    /// tick.
     pub const fn attempt(&self) -> u32 {
         self.attempt
     }
