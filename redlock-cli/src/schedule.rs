@@ -18,7 +18,7 @@ pub(crate) async fn read(
     name: &Resource,
 ) -> Result<Option<ScheduleRecord>, Error> {
     match redlock.stored_schedule(name)?.record().await {
-        Err(error) if !error.is_transient() => Ok(None),
+        Err(error @ Error::Unavailable(_)) if !error.is_transient() => Ok(None),
         result => result,
     }
 }

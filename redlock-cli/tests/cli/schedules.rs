@@ -136,7 +136,7 @@ fn call_restores_record_that_was_lost_during_its_run() {
 }
 
 #[test]
-fn late_call_succeeds_if_only_the_mark_has_the_success() {
+fn success_that_only_has_a_mark_counts_for_every_command() {
     let cron = Cron::start();
     cron.call(0, 3);
     let tick = FIRST_TICK.trim_end();
@@ -152,6 +152,30 @@ fn late_call_succeeds_if_only_the_mark_has_the_success() {
     assert_eq!(cron.at(TICK + 10, &mark).code, Some(0));
     let args = [&RUN[..], &["--start-within=10m", "--", "false"]].concat();
     assert_eq!(cron.at(TICK + HOUR, &args).code, Some(0));
+
+    cron.on_servers(&["ACL", "SETUSER", "default", "-scan"]);
+    let status = cron.at(TICK + HOUR, &["status", "billing"]).stdout;
+    assert!(
+        status.contains("last run succeeded") && !status.contains("failed"),
+        "{status}"
+    );
+    cron.at(TICK + HOUR, &["reset", "billing", "--last-run"]);
+    assert_eq!(cron.call(HOUR, 0), FIRST_TICK);
+}
+
+#[test]
+fn reset_keeps_mark_if_record_has_unknown_format() {
+    let cron = Cron::start();
+    cron.call(0, 0);
+    for server in cron.cli.servers.iter() {
+        for key in server.cmd::<Vec<String>>(&["KEYS", "*schedule:*"]).unwrap() {
+            let value: String = server.cmd(&["GET", &key]).unwrap();
+            let value = value.replace("v1,", "v2,");
+            server.cmd::<()>(&["SET", &key, &value, "KEEPTTL"]).unwrap();
+        }
+    }
+    let reset = cron.at(TICK + 10, &["reset", "billing", "--last-run"]);
+    assert!(reset.stderr.contains("unknown format"), "{reset:?}");
 }
 
 #[test]
@@ -233,10 +257,7 @@ fn status_and_list_show_record_of_failing_job() {
     assert_eq!(listed.lines().count(), 1, "{listed}");
     let list_json = cron.at(now, &["list", "--json"]).json("locks");
     // Unlike `list`, `status` must not need to scan.
-    for server in cron.cli.servers.iter() {
-        let deny = ["ACL", "SETUSER", "default", "-scan"];
-        server.cmd::<()>(&deny).unwrap();
-    }
+    cron.on_servers(&["ACL", "SETUSER", "default", "-scan"]);
     let status = cron.at(now, &["status", "billing"]);
     assert_eq!((status.code, &*status.stderr), (Some(1), ""));
     for text in [&listed, &status.stdout] {
@@ -342,13 +363,6 @@ fn status_and_reset_use_newer_of_record_and_mark() {
 #[test]
 fn reset_last_run_only_needs_access_to_keys_of_its_kind_of_job() {
     let cron = Cron::start();
-    let restrict = |rules: &[&str]| {
-        for server in cron.cli.servers.iter() {
-            server
-                .cmd::<()>(&[&["ACL", "SETUSER", "default"], rules].concat())
-                .unwrap();
-        }
-    };
     cron.call(0, 0);
     cron.at(
         TICK,
@@ -358,7 +372,7 @@ fn reset_last_run_only_needs_access_to_keys_of_its_kind_of_job() {
         ("billing", &["-scan"][..]),
         ("a", &["+scan", "resetkeys", "~a", "~a#redlocks:done:*"]),
     ] {
-        restrict(rules);
+        cron.on_servers(&[&["ACL", "SETUSER", "default"], rules].concat());
         let reset = cron.at(TICK + 10, &["reset", name, "--last-run"]);
         assert_eq!(reset.code, Some(0), "{reset:?}");
     }
@@ -428,6 +442,12 @@ impl Cron {
         };
         assert!(expected.contains(&output.code.unwrap()), "{output:?}");
         output.stdout + &output.stderr
+    }
+
+    fn on_servers(&self, command: &[&str]) {
+        for server in self.cli.servers.iter() {
+            server.cmd::<()>(command).unwrap();
+        }
     }
 
     fn delete(&self, pattern: &str) {

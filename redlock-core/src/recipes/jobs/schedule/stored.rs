@@ -8,7 +8,7 @@ use std::{
 use super::{
     DEFAULT_RETENTION,
     calendar::format_tick,
-    record::{RunAttempt, ScheduleRecord},
+    record::{RunAttempt, RunSuccess, ScheduleRecord},
     store::Store,
 };
 use crate::{
@@ -101,6 +101,23 @@ impl StoredSchedule {
         self.store.peek().await
     }
 
+    /// Adds the success of the record's latest attempt, if only its mark has it.
+    ///
+    /// # Errors
+    ///
+    /// Fails without a quorum.
+    pub async fn add_marked_success(
+        &self,
+        mut record: ScheduleRecord,
+    ) -> Result<ScheduleRecord, Error> {
+        if let Some(tick) = record.unfinished_tick()
+            && self.is_marked(tick).await?
+        {
+            record.success = Some(RunSuccess::from_mark(tick));
+        }
+        Ok(record)
+    }
+
     /// Gives fresh attempts to the latest tick in `record` that has failed, or with
     /// [`ResetScope::Any`], that has succeeded. Returns that tick, unless there is none.
     ///
@@ -112,6 +129,7 @@ impl StoredSchedule {
         record: ScheduleRecord,
         scope: ResetScope,
     ) -> Result<Option<(SystemTime, RetryOutcome)>, Error> {
+        let record = self.add_marked_success(record).await?;
         let tick = match scope {
             ResetScope::Unfinished => record.unfinished_tick(),
             ResetScope::Any => record.success.map(|success| success.tick),
