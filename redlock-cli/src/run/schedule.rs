@@ -26,7 +26,7 @@ impl RunCommand<'_> {
         };
         let result = self.attempt(&mut scheduler, guard, run).await;
         let (Ok(outcome) | Err(outcome)) = &result;
-        if outcome.exit_code != ExitCode::SUCCESS {
+        if outcome.exit_code != ExitCode::SUCCESS && !self.was_stopped() {
             // If a restart has taken the record, later calls would skip the tick instead of
             // retrying.
             let _ = self.unless_stopped(scheduler.restore()).await;
