@@ -50,8 +50,8 @@ pub enum ScheduleState {
     /// The latest tick has failed, and has used up its attempts or its time to start.
     #[display("failed")]
     Failed,
-    /// No process started the latest tick [in time](super::Schedule::start_within), or none did
-    /// after it was given fresh attempts.
+    /// The [time to start](super::Schedule::start_within) elapsed before any process started the
+    /// latest tick, or before one used its fresh attempts.
     #[display("missed")]
     Missed,
 }
