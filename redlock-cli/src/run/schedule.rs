@@ -1,9 +1,13 @@
 //! `run --schedule`, which makes at most one attempt at a schedule's latest due tick.
 
-use std::io::{self, IsTerminal};
+use std::{
+    io::{self, IsTerminal},
+    time::Duration,
+};
 
 use redlock_core::{Run as Attempt, RunOutcome, Scheduler, Skip, Skipped, format_tick};
 use redlocks::{Guard, Lock, Redlock, runtime::Runtime};
+use tokio::time::timeout;
 
 use super::{RunCommand, release_after_success};
 use crate::{
@@ -26,10 +30,17 @@ impl RunCommand<'_> {
         };
         let result = self.attempt(&mut scheduler, guard, run).await;
         let (Ok(outcome) | Err(outcome)) = &result;
-        if outcome.exit_code != ExitCode::SUCCESS && !self.was_stopped() {
+        if outcome.exit_code != ExitCode::SUCCESS {
             // If a restart has taken the record, later calls would skip the tick instead of
             // retrying.
-            let _ = self.unless_stopped(scheduler.restore()).await;
+            let limit = if self.was_stopped() {
+                RESTORE_TIMEOUT_AFTER_STOP
+            } else {
+                Duration::MAX
+            };
+            let _ = self
+                .unless_stopped(timeout(limit, scheduler.restore()))
+                .await;
         }
         result
     }
@@ -117,3 +128,6 @@ fn skip(name: &str, skipped: Skipped) -> Outcome {
     }
     outcome
 }
+
+/// Keeps an outage from delaying the exit until a supervisor sends SIGKILL.
+const RESTORE_TIMEOUT_AFTER_STOP: Duration = Duration::from_secs(1);
