@@ -51,7 +51,7 @@ pub enum ScheduleState {
     #[display("failed")]
     Failed,
     /// The [time to start](super::Schedule::start_within) elapsed before any process started the
-    /// latest tick, or before one used its fresh attempts.
+    /// latest tick, or before one restarted it after a `retry` or `rerun`.
     #[display("missed")]
     Missed,
 }
