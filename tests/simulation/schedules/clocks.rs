@@ -26,6 +26,8 @@ fn ticks_stay_in_order_when_faster_clock_joins() {
 #[test]
 fn suspended_host_starts_tick_on_time() {
     on_each_topology(|fleet| {
+        // A reread would notice the new time too.
+        fleet.release.configure = |schedule| schedule.poll_interval(Duration::MAX);
         fleet.start(1);
         fleet.go_to(2 * HOUR - 1500);
         fleet.hosts[0].process.step_clock_forward(secs(1200));
