@@ -21,7 +21,13 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
         "Many schedules",
         "One process runs empty jobs that are all due together, and takes another lock every 10 ms.",
     );
-    let columns = ["Backend", "Schedules", "Started", "Last start (ms)", "Slowest other lock (ms)"];
+    let columns = [
+        "Backend",
+        "Schedules",
+        "Started",
+        "Last start (ms)",
+        "Slowest other lock (ms)",
+    ];
     let mut table = Table::new("One tick", &columns);
     let counts: &[usize] = if settings.quick { &[10] } else { &[100, 1000] };
     for (title, backend) in [
@@ -30,9 +36,8 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
         ("MySQL", Backend::mysql()?),
     ] {
         for &count in counts {
-            let (delays, slowest_lock) = runtime(settings.threads)?.block_on(async {
-                sample(&connect(&backend.urls()).await?, count).await
-            })?;
+            let (delays, slowest_lock) = runtime(settings.threads)?
+                .block_on(async { sample(&connect(&backend.urls()).await?, count).await })?;
             let millis = |duration: Duration| number(duration.as_secs_f64() * 1000.0);
             table.row([
                 title.to_owned(),
@@ -55,7 +60,9 @@ async fn sample(redlock: &Redlock, count: usize) -> Result<(Vec<Duration>, Durat
     let delays = RefCell::new(Vec::new());
     let job = async |tick: Tick| {
         if tick.scheduled_at() == measured {
-            delays.borrow_mut().push(measured.elapsed().unwrap_or_default());
+            delays
+                .borrow_mut()
+                .push(measured.elapsed().unwrap_or_default());
         }
     };
     let slowest_lock = Cell::new(Duration::ZERO);
