@@ -6,7 +6,10 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use redlocks::recipes::{RetryOutcome, Schedule, ScheduleState, Tick};
+use redlocks::{
+    admin::LockState,
+    recipes::{RetryOutcome, Schedule, ScheduleState, Tick},
+};
 use redlocks_tests::{backend::BackendKind, on_each_backend};
 use tokio::task::JoinSet;
 
@@ -60,8 +63,17 @@ async fn hosts_act_once_on_retry_and_rerun(kind: BackendKind) {
     wait_until("the retry succeeds", has_succeeded).await;
     assert_eq!(attempts(), [1, 2, 1]);
 
+    // The mark shows the success before its host has released the lock, and the other hosts then
+    // take the lock in turn. Either would make a rerun return `Running`.
+    let observer = redlock(&backend.url());
+    let is_idle = async || {
+        let lock = observer.inspect("job").await.unwrap();
+        *lock.state() == LockState::Free && lock.waiting() == 0
+    };
+    wait_until("the hosts are idle", is_idle).await;
     let (first, second) = tokio::join!(admin.rerun(), other.rerun());
-    assert!([first.unwrap(), second.unwrap()].contains(&RetryOutcome::Due));
+    let outcomes = [first.unwrap(), second.unwrap()];
+    assert!(outcomes.contains(&RetryOutcome::Due), "{outcomes:?}");
     wait_for(&admin, ScheduleState::Waiting).await;
     assert_eq!(attempts(), [1, 2, 1, 1, 2]);
     assert!(hosts.try_join_next().is_none(), "a host has exited");
