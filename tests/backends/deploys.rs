@@ -8,14 +8,14 @@ use std::{
     process::{Child, Command, Stdio},
     sync::{Arc, Mutex},
     thread,
-    time::{Duration, UNIX_EPOCH},
+    time::Duration,
 };
 
 use redlock_core::Skip;
 use redlocks_tests::{backend::BackendKind, on_each_backend, timeouts::block_until};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::support::{HOUR, redlock};
+use crate::support::{HOUR, daily_expression_just_due, redlock};
 
 on_each_backend!(#[ignore = "slow"] sync job_killed_by_rolling_deploy_finishes_once);
 fn job_killed_by_rolling_deploy_finishes_once(kind: BackendKind) {
@@ -75,13 +75,7 @@ fn assert_tick_finishes_once(kind: BackendKind, releases: &[&[Host]]) {
 
 /// Adopts a daily schedule whose tick has just become due, and returns its expression.
 fn adopt_schedule_that_is_due(url: &str) -> String {
-    let tick = UNIX_EPOCH.elapsed().unwrap().as_secs() - 2;
-    let expression = format!(
-        "{} {} {} * * *",
-        tick % 60,
-        tick / 60 % 60,
-        tick / 3600 % 24
-    );
+    let expression = daily_expression_just_due();
     assert_eq!(try_schedule(url, &expression), Skip::TooLate);
     expression
 }

@@ -3,7 +3,7 @@
 
 use std::{
     sync::{Arc, Mutex},
-    time::{Duration, UNIX_EPOCH},
+    time::Duration,
 };
 
 use redlocks::{
@@ -13,7 +13,7 @@ use redlocks::{
 use redlocks_tests::{backend::BackendKind, on_each_backend};
 use tokio::task::JoinSet;
 
-use crate::support::{redlock, wait_until};
+use crate::support::{daily_expression_just_due, redlock, wait_until};
 
 on_each_backend!(
     #[ignore = "slow"]
@@ -21,13 +21,7 @@ on_each_backend!(
 );
 async fn hosts_act_once_on_retry_and_rerun(kind: BackendKind) {
     let backend = kind.start();
-    let tick = UNIX_EPOCH.elapsed().unwrap().as_secs() - 2;
-    let expression = format!(
-        "{} {} {} * * *",
-        tick % 60,
-        tick / 60 % 60,
-        tick / 3600 % 24
-    );
+    let expression = daily_expression_just_due();
     let schedule = || {
         let schedule = redlock(&backend.url()).schedule("job", &expression);
         // The limit keeps the retry delay short.

@@ -1,6 +1,6 @@
-//! Helpers for opening nodes and clients from any backend's URL.
+//! Helpers for opening nodes and clients from any backend's URL, and for schedules in real time.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::UNIX_EPOCH};
 
 use redlocks::{
     BackendKind, Redlock,
@@ -41,4 +41,11 @@ pub(crate) fn open(url: &str) -> Arc<dyn LockNode> {
 /// Returns a client with its own connections, standing in for a separate process.
 pub(crate) fn redlock(url: &str) -> Redlock {
     builder().node(open(url)).build().unwrap()
+}
+
+/// Returns the cron expression of a daily schedule that became due two seconds ago.
+pub(crate) fn daily_expression_just_due() -> String {
+    let tick = UNIX_EPOCH.elapsed().unwrap().as_secs() - 2;
+    let (second, minute, hour) = (tick % 60, tick / 60 % 60, tick / 3600 % 24);
+    format!("{second} {minute} {hour} * * *")
 }

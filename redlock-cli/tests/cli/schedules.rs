@@ -139,17 +139,7 @@ fn call_restores_record_that_was_lost_during_its_run() {
 fn success_that_only_has_a_mark_counts_for_every_command() {
     let cron = Cron::start();
     cron.call(0, 3);
-    let tick = FIRST_TICK.trim_end();
-    let mark = [
-        "run",
-        "billing",
-        "--tick",
-        tick,
-        "--once-per=1d",
-        "--",
-        "true",
-    ];
-    assert_eq!(cron.at(TICK + 10, &mark).code, Some(0));
+    assert_eq!(cron.call_with_tick(10, FIRST_TICK.trim_end()), "ran\n");
     let args = [&RUN[..], &["--start-within=10m", "--", "false"]].concat();
     assert_eq!(cron.at(TICK + HOUR, &args).code, Some(0));
 
@@ -324,19 +314,6 @@ fn status_and_list_say_that_attempt_is_running() {
 #[test]
 fn status_and_reset_use_newer_of_record_and_mark() {
     let cron = Cron::start();
-    let by_tick = |time, tick| {
-        let args = [
-            "run",
-            "billing",
-            "--tick",
-            tick,
-            "--once-per=1d",
-            "--",
-            "echo",
-            "ran",
-        ];
-        cron.at(TICK + time, &args).stdout
-    };
     let last_run = |time| {
         let status = cron
             .at(TICK + time, &["status", "billing", "--json"])
@@ -345,19 +322,19 @@ fn status_and_reset_use_newer_of_record_and_mark() {
         assert_eq!(status, list[0]["last_run"]);
         status["tick"].clone()
     };
-    by_tick(-HOUR, "friday");
+    cron.call_with_tick(-HOUR, "friday");
     cron.call(0, 3);
     assert_eq!(last_run(10), "friday", "only the mark has a success");
     cron.call(HOUR, 0);
     assert_eq!(last_run(2 * HOUR), FIRST_TICK.trim_end());
 
-    by_tick(24 * HOUR, "sunday");
+    cron.call_with_tick(24 * HOUR, "sunday");
     assert_eq!(last_run(25 * HOUR), "sunday");
     let status = cron.at(TICK + 25 * HOUR, &["status", "billing"]).stdout;
     assert!(status.contains(r#"for tick "sunday""#), "{status}");
     let reset = cron.at(TICK + 25 * HOUR, &["reset", "billing", "--last-run"]);
     assert_eq!(reset.code, Some(0), "{reset:?}");
-    assert_eq!(by_tick(25 * HOUR, "sunday"), "ran\n");
+    assert_eq!(cron.call_with_tick(25 * HOUR, "sunday"), "ran\n");
 }
 
 #[test]
@@ -442,6 +419,15 @@ impl Cron {
         };
         assert!(expected.contains(&output.code.unwrap()), "{output:?}");
         output.stdout + &output.stderr
+    }
+
+    /// Calls a job with the same name by `--tick` instead of `--schedule`, and returns its standard
+    /// output. If the job runs, it prints "ran".
+    fn call_with_tick(&self, seconds: i64, tick: &str) -> String {
+        let run = ["run", "billing", "--tick", tick, "--once-per=1d"];
+        let output = self.at(TICK + seconds, &[&run[..], &["--", "echo", "ran"]].concat());
+        assert_eq!(output.code, Some(0), "{output:?}");
+        output.stdout
     }
 
     fn on_servers(&self, command: &[&str]) {
